@@ -187,9 +187,25 @@ mutant! {
     /// Injected bug (WAL bypass): an external entry is logged although its records are not fsynced
     /// in their segment.
     BypassNotSynced,
-/// Injected bug (WAL bypass): a log is left out of the checkpoint after a commit has released its
-/// WAL entries.
-BypassReleaseNotCheckpointed,
+    /// Injected bug (WAL bypass): a log is left out of the checkpoint after a commit has released
+    /// its WAL entries.
+    BypassReleaseNotCheckpointed,
+    /// Injected bug (WAL bypass): a round counts as durable once its entry is, before the fsync of
+    /// its segment.
+    RoundDurableBeforeSync,
+    /// Injected bug (WAL bypass): the WAL confirms a round before the fsync of its segment.
+    RoundConfirmedBeforeSync,
+    /// Injected bug (WAL bypass): recovery keeps an unconfirmed round without checking it.
+    UnconfirmedRoundTrusted,
+    /// Injected bug (WAL bypass): recovery keeps an unconfirmed round if its blocks hold any data,
+    /// such as the old contents of a reused file.
+    StaleRoundAccepted,
+    /// Injected bug (WAL bypass): recovery serves an unconfirmed round without writing it again.
+    RoundNotRewritten,
+    /// Injected bug (WAL bypass): recovery overwrites the only copy of an unconfirmed round.
+    RoundRewrittenWithoutCopy,
+    /// Injected bug (WAL bypass): a seal does not cancel the entry of a torn round.
+    TornRoundNotCancelled,
     /// Injected bug (WAL bypass): a small append or transaction marker is logged before its
     /// partition's queued batches.
     AppendOvertakesBypass,

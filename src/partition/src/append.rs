@@ -28,7 +28,7 @@ use crate::follower::NO_PRODUCER_EXPIRATION_MS;
 use crate::producer_state::SequenceCheck;
 use crate::replica_context::LARGE_BATCH_BYTES;
 use crate::{
-    ActiveProducer, Partition, PartitionError, ProducerError, ProducerOwner, TxnVerification,
+    Acks, ActiveProducer, Partition, PartitionError, ProducerError, ProducerOwner, TxnVerification,
     VerificationGuard,
 };
 
@@ -39,6 +39,8 @@ const MARKER_HEADROOM_BYTES: u64 = 4 << 20;
 /// The context of a client's append.
 #[derive(Clone, Copy, Debug)]
 pub struct AppendParams {
+    /// What the producer waits for.
+    pub acks: Acks,
     /// The current time, in Unix ms.
     pub now_ms: i64,
     /// The broker's `producer.id.expiration.ms`.
@@ -77,6 +79,7 @@ impl Partition {
         self.check_leader()?;
 
         let AppendParams {
+            acks,
             now_ms,
             producer_expiration_ms,
             producer_owner,
@@ -147,6 +150,8 @@ impl Partition {
         // Append the batch. If storage is full, the producer will retry it.
         let durability = if self.write_caching() {
             Durability::Cached
+        } else if acks == Acks::Leader {
+            Durability::EarlyAck
         } else {
             Durability::Durable
         };

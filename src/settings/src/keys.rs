@@ -387,7 +387,7 @@ const TRAILING_KEYS: &[Key] = &[
         name: "wal-bypass-size",
         shape: "SIZE",
         default: Some("96KiB"),
-        doc: "Record batches of at least this size are written once, directly to their segment, instead of to the WAL first. That nearly halves the bytes written, but their acknowledgement waits for the segment's fsync, even with acks=1. Raise it if --wal-dir is much faster than the data directory. A batch that does not fit in a WAL file always bypasses the WAL.",
+        doc: "Record batches of at least this size are written once, directly to their segment, instead of to the WAL first. That nearly halves the bytes written. Write-cached and acks=1 batches do so only while the disk is at its bandwidth limit. Raise it if --wal-dir is much faster than the data directory. A batch that does not fit in a WAL file always bypasses the WAL.",
     },
     Key {
         name: "staging-dir",

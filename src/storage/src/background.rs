@@ -68,8 +68,8 @@ pub(crate) async fn retain(shared: Rc<StorageShard>) {
 }
 
 /// Monitors free disk space, rejecting appends before the disk is full and accepting them again
-/// once space is available. Also closes idle segment files, which may hold the space of deleted
-/// segments.
+/// once space is available. Also closes idle segment files and deletes unneeded spare files, which
+/// hold the space of deleted segments.
 pub(crate) async fn watch_disk(shared: Rc<StorageShard>) {
     let mut was_full = false;
     loop {
@@ -111,6 +111,7 @@ pub(crate) async fn watch_disk(shared: Rc<StorageShard>) {
             shared.set_full(is_full);
             shared.wal.set_growth_stopped(lacks_wal_space);
         }
+        shared.spare_files.expire(&shared);
 
         // Sample again after the interval, or earlier if appends have used half of the budget.
         let refresh_requested = pin!(shared.disk_budget.refresh_requested.notified());

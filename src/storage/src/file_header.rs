@@ -28,7 +28,7 @@ use crate::read_retry::ReadRetry;
 const VERSION: u16 = 1;
 /// The highest version of the root file that development builds before 0.1.0 wrote or accepted.
 /// Feature level 1 is stored as the next version, so each side rejects the other's directories.
-const PRERELEASE_ROOT_VERSION_MAX: u16 = 7;
+const PRERELEASE_ROOT_VERSION_MAX: u16 = 9;
 /// The highest feature level whose files this build can decode, which is the level for tests.
 /// Startup also checks
 /// [`StorageConfig::feature_level_max`](crate::StorageConfig::feature_level_max).

@@ -83,6 +83,7 @@ fn wal_batch_header_format_is_stable() {
         prev_crc: 5,
         length: 4096,
         durable_lsn: 6,
+        confirmed_lsn: 9,
         entries: 7,
         checkpoint: 8,
     };
@@ -192,6 +193,7 @@ fn checkpoint_format_is_stable() {
             generation: Generation(4),
             shard: 5,
             end_lsn: 12_288,
+            cancelled: vec![8384],
         }],
         metadata: Some((6, Bytes::from_static(b"metadata"))),
         partitions: vec![dropped, full_log_checkpoint()],

@@ -274,8 +274,9 @@ async fn trim(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
         if log.is_moving() {
             continue;
         }
-        for name in log.trim() {
-            remove_segment(shared, &log, name).await?;
+        for segment in log.trim() {
+            shared.spare_files.keep(shared, &log, &segment).await;
+            remove_segment(shared, &log, segment.name()).await?;
         }
     }
     Ok(())
@@ -287,9 +288,11 @@ async fn free_oldest_file(
     shared: &Rc<StorageShard>,
     oldest: &Rc<WalFile>,
 ) -> Result<bool, StorageError> {
-    // The file's batches must be durable. A standalone broker also keeps its cluster metadata in
-    // the WAL, so the checkpoint must be able to store a snapshot in place of those entries.
-    if !shared.wal.is_durable_else_request_fsync(oldest) {
+    // The file's batches must be durable, with the segment writes that they describe. A standalone
+    // broker also keeps its cluster metadata in the WAL, so the checkpoint must be able to store a
+    // snapshot in place of those entries.
+    if !shared.wal.is_durable_else_request_fsync(oldest) || shared.wal.is_oldest_file_unconfirmed()
+    {
         return Ok(false);
     }
     if !covers_metadata(shared, oldest.metadata_end.get()) {

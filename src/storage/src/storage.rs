@@ -37,6 +37,7 @@ use crate::replica::RootFile;
 use crate::replica_drop::{ReplicaDrops, drop_replica};
 use crate::segment::cache::ReadCache;
 use crate::segment::locks::SegmentLocks;
+use crate::segment::spares::SpareFiles;
 use crate::segment_flush::{CONCURRENT_FLUSHES_MAX, PreviousGenerations};
 use crate::wal::file::WalFile;
 use crate::wal::ring::URGENT_FROM_PERCENT;
@@ -62,6 +63,7 @@ pub(crate) struct StorageShard {
     pub(crate) wal: Rc<Wal>,
     pub(crate) bypass: Bypass,
     pub(crate) segment_locks: SegmentLocks,
+    pub(crate) spare_files: SpareFiles,
     pub(crate) cache: ReadCache,
     pub(crate) read_ahead: ReadAhead,
     /// One permit per byte, for [`Log::scan_step`].
@@ -328,6 +330,7 @@ impl Storage {
             cluster_id,
             bypass: Bypass::new(config, &wal.limits),
             segment_locks: SegmentLocks::default(),
+            spare_files: SpareFiles::default(),
             wal,
             cache: ReadCache::new(config.read_cache_bytes()),
             read_ahead: ReadAhead::default(),
@@ -620,6 +623,7 @@ impl Storage {
 
         let _ = timeout(SHUTDOWN_STEP_TIMEOUT, shared.wal.shutdown()).await;
         shared.segment_locks.close_all().await;
+        let _ = timeout(SHUTDOWN_STEP_TIMEOUT, shared.spare_files.clear()).await;
         shared.cache.clear();
     }
 

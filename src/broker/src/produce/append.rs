@@ -309,6 +309,7 @@ fn append_batch(
     }
 
     let params = AppendParams {
+        acks,
         now_ms,
         producer_expiration_ms: broker.image.borrow().settings().producer_id_expiration_ms,
         producer_owner,

@@ -4,24 +4,26 @@
 //! segment file.
 //!
 //! A large append instead waits in its log's [`queue`]. The log's [`writer`] task writes the
-//! leading batches (a *round*) to the segment file and fsyncs that. Only then does it hand the WAL
-//! a small [external entry](crate::wal::external), which commits the records like any other entry.
-//! Recovery ignores segment data without such an entry.
+//! leading batches (a *round*) to the segment file and fsyncs that. At the same time, the WAL gets
+//! a small [external entry](crate::wal::external) that describes them. The records are durable once
+//! both fsyncs have completed. Recovery ignores segment data without an entry, and checks the data
+//! of an entry that is still [unconfirmed](crate::wal::unconfirmed).
 //!
-//! Until that entry is durable, the append counts as *pending bytes*: the accepted appends that a
-//! shard still holds in memory. At their limit, producers wait.
+//! Until it is durable, the append counts as *pending bytes*: the accepted appends that a shard
+//! still holds in memory. At their limit, producers wait.
 //!
 //! Invariants:
 //!
-//! - An external entry is queued for the WAL only after its records, and everything before them in
-//!   their segment file, are durable.
+//! - An external entry is confirmed only after its records, and everything before them in their
+//!   segment file, are durable. Until then, only other rounds of the log follow it in the WAL.
 //! - A log's entries reach the WAL in append order: while its queue is open, small appends and
 //!   *marks* (entries without records, such as a new log start offset) go through it too. Other
 //!   logs' entries can overtake them.
-//! - A checkpoint is written only after the queued appends that it describes have reached the WAL.
+//! - A checkpoint is written only after the queued appends that it describes have left the queue.
 //! - The writer never waits for the WAL, which may itself be waiting for a checkpoint.
 
 pub(crate) mod queue;
+mod segment_writer;
 mod writer;
 
 use std::cell::{Cell, RefCell};
@@ -30,12 +32,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tailwater_shards::sync::Semaphore;
-use tailwater_shards::{BLOCK_BYTES, now, spawn};
+use tailwater_shards::{BLOCK_BYTES, is_wal_bandwidth_scarce, now, spawn};
 
-use self::queue::{BypassQueue, HandOver, RoundLimits};
+use self::queue::{BypassQueue, HandOver, QueuedBatch, RoundLimits};
+use self::writer::Writer;
 use crate::config::StorageConfig;
 use crate::error::StorageError;
-use crate::log::Log;
+use crate::log::{Durability, Log};
 use crate::storage::StorageShard;
 use crate::wal::WalLimits;
 use crate::wal::external::{BATCH_DESCRIPTION_BYTES, EXTERNAL_BATCHES_MAX};
@@ -47,6 +50,13 @@ const WRITES_MAX: u64 = 16;
 /// Maximum size of the appends that share one write and fsync, unless a single batch is larger.
 pub(crate) const ROUND_BYTES_MAX: usize = 4 << 20;
 
+/// Maximum size of the earlier bytes of a segment that share a round's write. More are written
+/// first, in pieces of this size.
+const BACKLOG_BYTES_MAX: u64 = 1 << 20;
+
+/// Maximum size of the segment write of an unconfirmed entry.
+pub(crate) const WRITE_BYTES_MAX: usize = ROUND_BYTES_MAX + BACKLOG_BYTES_MAX as usize;
+
 /// A shard's bypass.
 pub(crate) struct Bypass {
     /// Appends of at least this many bytes bypass the WAL.
@@ -55,8 +65,8 @@ pub(crate) struct Bypass {
     /// this total size also bypass the WAL.
     pub(crate) run_bytes_min: usize,
     /// The most that one batch counts against the limit on pending bytes, so that a single huge
-    /// batch does not block the shard's other appends. It is also the largest batch that falls back
-    /// to the WAL when the disk has no space for its segment.
+    /// batch does not block the shard's other appends. It is also the largest batch that can go
+    /// through the WAL instead.
     charge_max: usize,
     round_limits: RoundLimits,
     /// The queues that have a writer task, by the order in which they were opened.
@@ -109,6 +119,15 @@ impl Bypass {
         }
     }
 
+    /// Returns whether a batch goes through the WAL although it may be large. Its producer does not
+    /// wait for an fsync, and in the WAL it need not wait for the disk at all. That is worth writing
+    /// it twice, unless the disk lacks the bandwidth.
+    pub(crate) fn prefers_wal(&self, batch: &QueuedBatch) -> bool {
+        batch.durability != Durability::Durable
+            && batch.body.len() <= self.charge_max
+            && !is_wal_bandwidth_scarce()
+    }
+
     /// Returns how much a queued batch of `len` bytes counts against the limit on pending bytes.
     pub(crate) fn charge_of(&self, len: usize) -> usize {
         len.min(self.charge_max)
@@ -146,7 +165,13 @@ impl Bypass {
     /// Returns how long the oldest write or fsync of ordinary size has been running.
     pub(crate) fn stall(&self) -> Duration {
         let open = self.open.borrow();
-        let began = open.values().filter_map(|queue| queue.write_began.get());
+        let began = open.values().flat_map(|queue| {
+            let oldest = queue
+                .unsynced_rounds()
+                .first()
+                .map(|round| round.started_at);
+            oldest.into_iter().chain(queue.write_began.get())
+        });
         began.min().map_or(Duration::ZERO, |began| now() - began)
     }
 }
@@ -159,12 +184,14 @@ pub(crate) fn open(shared: &Rc<StorageShard>, log: &Log, queue: &Rc<BypassQueue>
     let id = shared.bypass.opened.replace(shared.bypass.opened.get() + 1);
     shared.bypass.open.borrow_mut().insert(id, Rc::clone(queue));
 
-    let shared = Rc::clone(shared);
-    let log = log.clone();
-    let queue = Rc::clone(queue);
+    let writer = Writer {
+        shared: Rc::clone(shared),
+        log: log.clone(),
+        queue: Rc::clone(queue),
+    };
     spawn("wal-bypass", async move {
-        writer::run(&shared, &log, &queue).await;
-        shared.bypass.open.borrow_mut().remove(&id);
+        writer.run().await;
+        writer.shared.bypass.open.borrow_mut().remove(&id);
     })
     .detach();
 }

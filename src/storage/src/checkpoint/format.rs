@@ -12,25 +12,58 @@ use tailwater_record::crc32c;
 use tailwater_shards::DmaBuf;
 
 use crate::config::{BLOCK, blocks};
-use crate::ids::Generation;
+use crate::ids::{Generation, WalId};
 use crate::log::LogCheckpoint;
 
 const CHECKPOINT_MAGIC: u32 = 0x5457_6370;
 pub(crate) const CHECKPOINT_HEADER_BYTES: usize = 48;
 /// Zero bytes between the header's fields and its checksum.
 const CHECKPOINT_RESERVED_BYTES: usize = 12;
-/// Encoded size of a [`Seal`].
-const SEAL_BYTES: usize = 18;
+/// Lower bound on the encoded size of a [`Seal`].
+const SEAL_BYTES_MIN: usize = 22;
 /// Lower bound on the encoded size of a [`LogCheckpoint`]: its topic ID and partition index.
 const LOG_ENTRY_BYTES_MIN: usize = 20;
 
 /// The final end LSN of one shard's WAL from a previous generation (broker run). Recovery never
 /// replays data beyond this LSN.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Seal {
     pub(crate) generation: Generation,
     pub(crate) shard: u16,
     pub(crate) end_lsn: u64,
+    /// The [unconfirmed entries](crate::wal::unconfirmed) whose records were torn, by the LSN of
+    /// their bodies. The seal confirms all others.
+    pub(crate) cancelled: Vec<u64>,
+}
+
+impl Seal {
+    /// Returns the WAL that this seal ends.
+    pub(crate) fn wal(&self) -> WalId {
+        WalId::new(self.generation, self.shard)
+    }
+
+    fn write(&self, w: &mut Writer) {
+        w.u64(self.generation.0);
+        w.u16(self.shard);
+        w.u64(self.end_lsn);
+        w.count(self.cancelled.len());
+        for lsn in &self.cancelled {
+            w.u64(*lsn);
+        }
+    }
+
+    fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let mut seal = Self {
+            generation: Generation(r.u62()?),
+            shard: r.u16()?,
+            end_lsn: read_lsn(r)?,
+            cancelled: Vec::new(),
+        };
+        for _ in 0..r.count(size_of::<u64>())? {
+            seal.cancelled.push(r.u62()?);
+        }
+        Ok(seal)
+    }
 }
 
 /// One checkpoint in a checkpoint file.
@@ -125,9 +158,7 @@ impl CheckpointRecord {
 
         w.count(self.seals.len());
         for seal in &self.seals {
-            w.u64(seal.generation.0);
-            w.u16(seal.shard);
-            w.u64(seal.end_lsn);
+            seal.write(&mut w);
         }
 
         match &self.metadata {
@@ -183,12 +214,8 @@ impl CheckpointRecord {
             ..Self::default()
         };
 
-        for _ in 0..r.count(SEAL_BYTES)? {
-            checkpoint_record.seals.push(Seal {
-                generation: Generation(r.u62()?),
-                shard: r.u16()?,
-                end_lsn: read_lsn(r)?,
-            });
+        for _ in 0..r.count(SEAL_BYTES_MIN)? {
+            checkpoint_record.seals.push(Seal::read(r)?);
         }
 
         if r.u8()? != 0 {

@@ -201,22 +201,21 @@ impl Log {
             body: batch,
             span,
             stamp,
-            is_cached: sync == Durability::Cached,
+            durability: sync,
         };
 
-        // A large batch bypasses the WAL. So does any batch behind one that is still queued for the
-        // bypass, to keep the log's order. While the disk is short of bandwidth, a *run* of
-        // medium-sized batches also bypasses it together.
+        // A large batch bypasses the WAL, if its producer waits for the disk anyway. So does any
+        // batch behind one that is still queued for the bypass, to keep the log's order. While the
+        // disk is short of bandwidth, a *run* of medium-sized batches also bypasses it together.
+        let is_large =
+            queued.body.len() >= shared.bypass.bytes_min && !shared.bypass.prefers_wal(&queued);
         let must_queue =
             self.is_bypassing_wal() && !mutant::is_injected(Mutant::AppendOvertakesBypass);
-        if queued.body.len() >= shared.bypass.bytes_min
-            || must_queue
-            || self.is_part_of_run(&shared, &queued)
-        {
+        if is_large || must_queue || self.is_part_of_run(&shared, &queued) {
             self.queue_batch(&shared, queued);
         } else {
             // Only a write-cached batch may delay its fsync. `None` requests the fsync at once.
-            let fsync_within = if queued.is_cached {
+            let fsync_within = if queued.is_cached() {
                 Some(
                     self.inner
                         .flush

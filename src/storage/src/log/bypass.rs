@@ -5,11 +5,11 @@
 //! A large append takes this path:
 //!
 //! 1. [`Log::queue_batch`] puts it in the log's *bypass queue*.
-//! 2. A writer task takes the leading batches of the queue (a *round*), writes them to the segment
-//!    file and fsyncs the file.
-//! 3. The task gives the WAL an *external entry*, which describes the round's records.
-//! 4. Once that entry is durable, the records are *committed*: recovery keeps them. See
-//!    [`LogInner::commit_external`].
+//! 2. A writer task takes the leading batches of the queue (a *round*), and gives the WAL an
+//!    *external entry*, which describes the round's records.
+//! 3. The task writes the round to the segment file and fsyncs the file.
+//! 4. Once both the file and the entry are durable, in either order, the records are *committed*:
+//!    recovery keeps them. See [`LogInner::commit_external`].
 //!
 //! The queue opens when its writer task starts, and closes when the task has emptied it. While it
 //! is open, the log's small batches and its *marks* (changes without records, such as a new log
@@ -22,18 +22,20 @@
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
-use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{DmaBuf, IoClass, is_wal_bandwidth_scarce};
+use tailwater_shards::{DmaBuf, Instant, IoClass, is_wal_bandwidth_scarce};
 
 use super::read::extent_is_valid;
 use super::{Log, LogInner, WalExtent};
-use crate::bypass::queue::{BypassQueue, HandOver, Queued, QueuedBatch, Released};
+use crate::bypass::queue::{
+    BypassQueue, HandOver, Queued, QueuedBatch, Released, Round, WriteStage,
+};
 use crate::error::{Corrupt, ReadError, StorageError};
+use crate::segment::spares::ReusedFile;
 use crate::segment::{SegmentName, log_path};
 use crate::storage::StorageShard;
 use crate::wal::external::ExternalBody;
@@ -103,9 +105,9 @@ impl Log {
             return false;
         }
 
-        // A write-cached batch (`write.caching`) need not wait for an fsync, but in the bypass it
-        // would wait for the segment's.
-        if batch.is_cached {
+        // A write-cached batch (`write.caching`) need not wait for the disk, but in the bypass it
+        // would wait for the segment's write.
+        if batch.is_cached() {
             return false;
         }
         if !is_wal_bandwidth_scarce() {
@@ -145,9 +147,12 @@ impl Log {
         mark: Mark,
         offset: i64,
     ) -> Option<WalSeq> {
-        // A new log start offset within the written records does not need the queue, because
-        // retention must not wait for an append that is itself waiting for disk space.
-        let is_independent = matches!(mark, Mark::LogStart) && offset <= self.written_offset().0;
+        // A new log start offset within the records before the queue does not need the queue,
+        // because retention must not wait for an append that is itself waiting for disk space.
+        let first_queued = self.open_queue().and_then(|queue| queue.first_offset());
+        let is_independent = matches!(mark, Mark::LogStart)
+            && offset <= self.written_offset().0
+            && first_queued.is_none_or(|first| offset <= first);
         let item = Queued::Mark(mark, offset);
         match self.open_queue() {
             Some(queue) if !is_independent && !mutant::is_injected(Mutant::MarkOvertakesBypass) => {
@@ -206,7 +211,12 @@ impl Log {
         durable: bool,
     ) -> WalWait {
         let log = self.clone();
-        let handed_over = async move { log.handed_over(count).await };
+        let stage = if durable {
+            WriteStage::Durable
+        } else {
+            WriteStage::Written
+        };
+        let handed_over = async move { log.wait_for_queue(count, stage).await };
         WalWait::deferred(&shared.wal, Box::pin(handed_over), durable)
     }
 
@@ -216,11 +226,11 @@ impl Log {
         self.wait_behind_bypass(shared, queue.pushed(), true)
     }
 
-    /// Waits until the first `count` items of the bypass queue have reached the WAL. Returns the
-    /// WAL batch of the last of them, or a later one. Once that batch is durable, so are the items.
-    async fn handed_over(&self, count: u64) -> Result<WalSeq, StorageError> {
+    /// Waits until the first `count` items of the bypass queue need only the WAL to reach `stage`.
+    /// Returns the WAL batch of the last of them, or a later one.
+    async fn wait_for_queue(&self, count: u64, stage: WriteStage) -> Result<WalSeq, StorageError> {
         let queue = self.inner.bypass.get().expect("items were queued");
-        match queue.wait(count).await {
+        match queue.wait(count, stage).await {
             HandOver::Done(wal_seq) => Ok(wal_seq),
             HandOver::Discarded if self.is_dropped() => Err(StorageError::Dropped),
             HandOver::Discarded => Err(self
@@ -229,16 +239,17 @@ impl Log {
         }
     }
 
-    /// Waits until the bypass queue's current items have reached the WAL. If the caller has
+    /// Waits until the bypass queue's current items have been handed over. If the caller has
     /// stopped the log's appends, no bypass write can then race with its changes to the files.
     ///
     /// # Errors
     /// Fails if the items were discarded instead.
     pub(crate) async fn drain_bypass(&self) -> Result<(), StorageError> {
-        match self.open_queue() {
-            Some(queue) => self.handed_over(queue.pushed()).await.map(drop),
-            None => Ok(()),
+        if let Some(queue) = self.open_queue() {
+            self.wait_for_queue(queue.pushed(), WriteStage::Durable)
+                .await?;
         }
+        Ok(())
     }
 
     /// Returns the name and the durable length of the segment at `base`, which has queued or
@@ -253,11 +264,55 @@ impl Log {
         }
     }
 
-    /// Records that the bypass has made these bytes of the segment at `base` durable.
-    pub(crate) fn record_bypassed(&self, base: i64, bytes: Range<u64>) {
-        self.inner.segments.borrow_mut().mark_flushed(base, bytes);
-        self.inner.release_flushed();
+    /// Records that a round's write to its segment has completed.
+    pub(crate) fn record_round_written(&self, round: &Round) {
+        if round.entry_stage >= WriteStage::Written {
+            self.inner.offsets.advance_written(round.span.end);
+            self.observe();
+        }
+    }
+
+    /// Records that a round's fsync has made its segment durable up to `durable_end`, and that the
+    /// round has left the bypass queue.
+    pub(crate) fn record_round_synced(&self, round: &Round, durable_end: u64) {
+        let inner = &self.inner;
+        let base = round.span.segment_base;
+        let bytes = self.unflushed_segment(base).durable_len..durable_end;
+        inner.segments.borrow_mut().mark_flushed(base, bytes);
+        inner.flush.add_pending(round.span.end, 0, round.wal_seq);
+        inner.release_flushed();
         self.mark_changed();
+
+        // If the WAL was faster, the round is durable now.
+        if round.entry_stage == WriteStage::Durable {
+            inner.advance_durable(round.span.end, round.entry_bytes, round.wal_seq);
+            self.observe();
+        }
+    }
+
+    /// Returns an extent's records if they are in memory. The bypass keeps those of an uncommitted
+    /// round even after the tail cache has evicted them, because the file may not have them yet.
+    pub(super) fn records_in_memory(&self, extent: &WalExtent) -> Option<Bytes> {
+        let uncommitted = || self.inner.bypass.get()?.uncommitted_records(&extent.span);
+        extent.mem.clone().or_else(uncommitted)
+    }
+
+    /// Returns when the bypass last began to write to one of the log's segments.
+    pub(crate) fn last_bypassed_at(&self) -> Option<Instant> {
+        self.inner.bypass.get()?.last_started_at()
+    }
+
+    /// Returns the size of the segment's file if this process has made it from a [spare
+    /// file](crate::segment::spares).
+    pub(crate) fn reused_file_size(&self, name: SegmentName) -> Option<u64> {
+        let reused = self.inner.bypass.get()?.reused_file.get()?;
+        (reused.name == name).then_some(reused.size)
+    }
+
+    /// Records that the bypass has made a segment's file from a spare file.
+    pub(crate) fn record_reused_file(&self, reused: ReusedFile) {
+        let queue = self.inner.bypass.get().expect("the bypass has a queue");
+        queue.reused_file.set(Some(reused));
     }
 
     /// Reads the body of an external extent's entry from the WAL, and checks that it decodes.
@@ -380,6 +435,14 @@ impl Log {
 }
 
 impl LogInner {
+    /// Records that the WAL entry that ends at offset `end` has reached `stage`. Returns `false` if
+    /// it is a round's, and the log's offset must wait for the segment to reach that stage too.
+    #[inline]
+    pub(super) fn note_entry_stage(&self, end: i64, stage: WriteStage) -> bool {
+        let queue = self.bypass.get();
+        queue.is_none_or(|queue| queue.note_entry_stage(end, stage))
+    }
+
     /// Returns whether the log's newest records bypassed the WAL while an earlier segment still has
     /// records only in the WAL. That segment needs a flush, but bypassed records add almost nothing
     /// to the byte count that normally triggers one.

@@ -16,6 +16,7 @@ use std::cell::Cell;
 use bytes::Bytes;
 
 use super::LogInner;
+use crate::bypass::queue::WriteStage;
 use crate::ids::{Timeline, TopicPartition};
 use crate::wal::WalSeq;
 use crate::wal::listener::{WalExtent, WalListener, WalPosition};
@@ -47,25 +48,14 @@ impl WalListener for LogInner {
     }
 
     fn written(&self, end: i64) {
-        self.offsets.advance_written(end);
+        if self.note_entry_stage(end, WriteStage::Written) {
+            self.offsets.advance_written(end);
+        }
     }
 
     fn durable(&self, end: i64, bytes: u64, wal_seq: WalSeq) {
-        self.offsets.advance_durable(end);
-        self.flush.mark_durable(wal_seq, bytes);
-        let Some(shared) = self.shared.upgrade() else {
-            return;
-        };
-
-        // Request a segment flush if enough data has accumulated. A large append is *external*: it
-        // went directly to its segment file, and hardly counts as unflushed. After such an append,
-        // request a flush if an earlier segment still has records only in the WAL.
-        let is_external = self.commit_external(&shared, end);
-        if self.flush.is_segment_flush_due(&shared.config)
-            || (is_external && self.has_unflushed_segment_before_bypass())
-        {
-            shared.needs_segment_flush.borrow_mut().insert(self.tp);
-            shared.wal.signals.needs_segment_flush.notify_one();
+        if self.note_entry_stage(end, WriteStage::Durable) {
+            self.advance_durable(end, bytes, wal_seq);
         }
     }
 
@@ -90,6 +80,30 @@ impl WalListener for LogInner {
     fn observe(&self) {
         if let Some(observer) = self.observer.get() {
             observer.moved();
+        }
+    }
+}
+
+impl LogInner {
+    /// Records that all data below offset `end` is durable. The parameters are those of
+    /// [`WalListener::durable`].
+    #[inline]
+    pub(super) fn advance_durable(&self, end: i64, bytes: u64, wal_seq: WalSeq) {
+        self.offsets.advance_durable(end);
+        self.flush.mark_durable(wal_seq, bytes);
+        let Some(shared) = self.shared.upgrade() else {
+            return;
+        };
+
+        // Request a segment flush if enough data has accumulated. A large append is *external*: it
+        // went directly to its segment file, and hardly counts as unflushed. After such an append,
+        // request a flush if an earlier segment still has records only in the WAL.
+        let is_external = self.commit_external(&shared, end);
+        if self.flush.is_segment_flush_due(&shared.config)
+            || (is_external && self.has_unflushed_segment_before_bypass())
+        {
+            shared.needs_segment_flush.borrow_mut().insert(self.tp);
+            shared.wal.signals.needs_segment_flush.notify_one();
         }
     }
 }

@@ -275,8 +275,8 @@ impl Log {
     }
 
     /// Removes the segments that are entirely below the durable local log start offset and have no
-    /// writes in flight. Returns their names so that the caller can delete the files.
-    pub(crate) fn trim(&self) -> Vec<SegmentName> {
+    /// writes in flight. Returns them so that the caller can delete their files.
+    pub(crate) fn trim(&self) -> Vec<Segment> {
         let inner = &self.inner;
         let offsets = &inner.offsets;
         let log_start = mutant::mutate(

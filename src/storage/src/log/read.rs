@@ -394,8 +394,8 @@ impl Log {
     pub(super) fn source(&self, at: i64) -> ReadSource {
         let tail = self.inner.tail.borrow();
         if let Some(extent) = tail.at(at) {
-            return match &extent.mem {
-                Some(mem) => ReadSource::Memory(extent.clone(), mem.clone()),
+            return match self.records_in_memory(extent) {
+                Some(mem) => ReadSource::Memory(extent.clone(), mem),
                 None => ReadSource::Wal(extent.clone()),
             };
         }

@@ -248,18 +248,11 @@ impl SegmentList {
         true
     }
 
-    /// Removes the segments that end at or below `upto`, and returns their names.
-    pub(super) fn remove_below(&mut self, upto: i64, log_end: i64) -> Vec<SegmentName> {
-        let mut removed = Vec::new();
-        while let Some(first) = self.segments.front() {
-            let end = self.segments.get(1).map_or(log_end, |next| next.base);
-            if end > upto {
-                break;
-            }
-            removed.push(first.name());
-            self.segments.pop_front();
-        }
-        removed
+    /// Removes and returns the segments that end at or below `upto`.
+    pub(super) fn remove_below(&mut self, upto: i64, log_end: i64) -> Vec<Segment> {
+        let expired = self.with_ends(log_end).take_while(|next| next.end <= upto);
+        let count = expired.count();
+        self.segments.drain(..count).collect()
     }
 
     /// Replaces the consecutive segments `old` with `new`, their compacted version. Returns the

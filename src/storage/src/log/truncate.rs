@@ -346,8 +346,8 @@ impl Log {
         let _exclusive = shared.lock_all_flushes().await;
 
         // Delete the segments that retention has released, rather than flush them.
-        for name in self.trim() {
-            remove_segment(shared, self, name).await?;
+        for segment in self.trim() {
+            remove_segment(shared, self, segment.name()).await?;
         }
 
         self.close_active();

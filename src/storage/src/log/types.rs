@@ -9,6 +9,8 @@ use tailwater_record::{BatchHeader, EndTxnMarker};
 pub enum Durability {
     /// The append's WAL batch is fsynced immediately.
     Durable,
+    /// acks=1: like [`Self::Durable`], but the producer waits only until the data is written.
+    EarlyAck,
     /// `write.caching`: the data is written immediately, and fsynced when `flush.ms` or
     /// `flush.bytes` is reached or with the next fsync.
     Cached,

@@ -248,12 +248,12 @@ fn is_previous_wal_missing(wals: &[OldWal], checkpoints: &Checkpoints, wal_id: W
 
     // A seal records the LSN at which an earlier generation's WAL ends. Its files must cover all
     // LSNs from the start of replay up to there.
-    checkpoints.seals.iter().any(|(sealed, end_lsn)| {
+    checkpoints.seals.iter().any(|(sealed, seal)| {
         (checkpoints.retired_below..generation).contains(&sealed.generation)
             && has_gap(
                 lsn_ranges(wals, *sealed),
                 from_lsn(checkpoints, *sealed),
-                *end_lsn,
+                seal.end_lsn,
             )
     })
 }

@@ -21,6 +21,7 @@ use crate::encryption::remove_topic_directory;
 use crate::error::StorageError;
 use crate::ids::TopicPartition;
 use crate::replica_drop::{DELETED_SUFFIX, QUARANTINE_SUFFIX, move_away};
+use crate::segment::spares::SPARE_DIRECTORY;
 
 /// Name of the marker file that stops recovery from ever deleting its directory.
 const KEPT_NAME: &str = "kept";
@@ -103,6 +104,17 @@ pub(super) async fn move_orphans_away(
     let is_uncertain = report.unknown_losses || !report.corruption.is_empty();
     remove.extend(move_away(&config.data_dir, &orphans, |_| is_uncertain).await?);
     Ok(remove)
+}
+
+/// Returns the directories in which earlier runs have left [spare files](crate::segment::spares).
+pub(super) async fn of_spare_files(config: &StorageConfig) -> Result<Vec<PathBuf>, StorageError> {
+    let all_runs = config.data_dir.join(SPARE_DIRECTORY);
+    let exists = dir::exists(&all_runs).await;
+    if !exists.map_err(StorageError::io("cannot check the existence of", &all_runs))? {
+        return Ok(Vec::new());
+    }
+    let runs = subdirectories(&all_runs).await?;
+    Ok(runs.iter().map(|run| all_runs.join(run)).collect())
 }
 
 /// Durably marks directories of unknown topics as kept. Without the mark, a later recovery would

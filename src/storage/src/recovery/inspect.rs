@@ -94,16 +94,17 @@ pub(crate) async fn inspect(
     };
 
     // Assemble the logs of the existing topics.
+    if let Some(topics) = &topics {
+        replay.discard(|tp| !is_live_partition(topics, tp));
+    }
+    for partition in replay.partitions.values_mut() {
+        // Leave out the large appends in flight. Damage to them is not corruption.
+        partition.take_rounds_to_check();
+    }
     let now_ms = wall_clock_ms();
     let partitions = std::mem::take(&mut replay.partitions);
-    let is_live = |tp| {
-        topics
-            .as_ref()
-            .is_none_or(|topics| is_live_partition(topics, tp))
-    };
     let logs = partitions
         .into_iter()
-        .filter(|(tp, _)| is_live(*tp))
         .map(|(tp, partition)| (tp, partition.assemble(tp, now_ms, &replay)));
     Ok(Inspection {
         logs: logs.collect(),

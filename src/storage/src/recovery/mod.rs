@@ -11,13 +11,15 @@
 //! 2. Read the checkpoints, and copy a killed process's staged batches into its WAL ([`previous`],
 //!    [`staging_replay`]).
 //! 3. Scan each WAL from its checkpoint to its end ([`scan`]), and rebuild each log ([`replay`]).
+//!    Check the large appends that were being written to their segments ([`rounds`]).
 //! 4. Durably increment the generation, the number of the broker run.
-//! 5. Copy the end of each WAL that may not have been fsynced ([`rewrite_tail`]).
+//! 5. Write again what may not have been fsynced: those appends, and the end of each WAL
+//!    ([`rewrite_tail`]).
 //! 6. Write the *seals*, the records that fix where the previous generations' WALs end, as the new
 //!    generation's first WAL batch ([`seal`]).
 //!
 //! Apart from staging buffer replay, no data is modified before the generation is incremented.
-//! Recovery reads no segments and opens no files of idle partitions.
+//! Recovery reads no other parts of segments, and opens no files of idle partitions.
 //!
 //! # Example
 //!
@@ -59,6 +61,7 @@ mod previous;
 mod reconcile;
 mod replay;
 mod rewrite_tail;
+mod rounds;
 mod scan;
 mod seal;
 mod staging_replay;
@@ -81,6 +84,7 @@ pub(crate) use self::handoff::{OldFileInfo, StartupCoordination};
 pub(crate) use self::inspect::{KnownTopics, inspect};
 use self::previous::PreviousState;
 use self::replay::{MetadataEntries, Partition, Replay};
+use self::rounds::CheckedLog;
 use crate::config::StorageConfig;
 use crate::dir_meta::{DataDirMeta, LOCK_NAME, Mode};
 use crate::encryption::Keyring;
@@ -123,7 +127,7 @@ pub struct RecoveryReport {
     pub staging_replayed_bytes: u64,
     /// Bytes of records recovered from the WAL that were not yet flushed to a segment.
     pub replayed_bytes: u64,
-    /// Number of previous WALs that ended in a torn write.
+    /// Number of torn writes: at the ends of previous WALs, and of large appends to segments.
     pub torn_tails: usize,
     /// Corruption found in acknowledged data.
     pub corruption: Vec<Corrupt>,
@@ -292,9 +296,19 @@ async fn recover_all(
         let moving = directories::move_orphans_away(config, &selected.logs, &mut report);
         selected.remove = Box::pin(moving).await?;
     }
+    selected
+        .remove
+        .extend(directories::of_spare_files(config).await?);
 
-    // Write the recovered ends of the old WALs again, and then seal them, so that every later
-    // recovery finds the same data.
+    // Write the recovered ends of the segments and the old WALs again, and then seal the WALs, so
+    // that every later recovery finds the same data.
+    report.torn_tails += rounds::cancel_torn(&selected.rounds, &mut state.previous.seals);
+    Box::pin(rounds::rewrite(
+        config,
+        dir_meta.generation,
+        &selected.rounds,
+    ))
+    .await?;
     let rewriting = rewrite_tail::rewrite_tail(
         config,
         dir_meta.cluster_id,
@@ -343,11 +357,14 @@ async fn recover_all(
     Ok(recovered)
 }
 
-/// The result of [`select_logs`]. A cluster node fills only `logs`. For a standalone broker, the
-/// other fields hold the cluster metadata and the leftovers of the topics that it no longer lists.
+/// The result of [`select_logs`]. A cluster node fills only `logs` and `rounds`. For a standalone
+/// broker, the other fields hold the cluster metadata and the leftovers of the topics that it no
+/// longer lists.
 #[derive(Default)]
 struct Selected {
     logs: Vec<(TopicPartition, RecoveredLog)>,
+    /// The logs' large appends that were in flight.
+    rounds: Vec<CheckedLog>,
     metadata: MetadataReplay,
     /// The number of the next metadata entry.
     metadata_next: u64,
@@ -373,10 +390,12 @@ async fn select_logs(
     // A cluster node keeps every log, because only the controller knows which ones are still
     // assigned to it.
     let Some(known_topics) = known_topics else {
+        let rounds = Box::pin(rounds::check(config, replay)).await?;
         let mut logs = assemble(replay, report);
         missing_segments::take_offline(config, checkpoints, &mut logs, report).await?;
         return Ok(Selected {
             logs,
+            rounds,
             ..Selected::default()
         });
     };
@@ -394,6 +413,7 @@ async fn select_logs(
     }
     let discarded = replay.discard(|tp| !is_live_partition(&topics, tp));
 
+    let rounds = Box::pin(rounds::check(config, replay)).await?;
     let logs = assemble(replay, report);
     let unattributed_corruption = if report.unknown_losses {
         report.corruption.as_slice()
@@ -407,6 +427,7 @@ async fn select_logs(
 
     Ok(Selected {
         logs,
+        rounds,
         metadata,
         metadata_next,
         discarded,

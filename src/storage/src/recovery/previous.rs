@@ -19,7 +19,7 @@
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 #![deny(clippy::indexing_slicing)]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tailwater_shards::mutant::{self, Mutant};
 
@@ -46,8 +46,8 @@ const METADATA_SHARD: u16 = 0;
 pub(super) struct Checkpoints {
     /// Known LSN bounds of each WAL, by generation and shard.
     pub(super) known: BTreeMap<WalId, KnownBounds>,
-    /// The end LSN of each WAL that a later generation has sealed.
-    pub(super) seals: BTreeMap<WalId, u64>,
+    /// The seal of each WAL that a later generation has sealed.
+    pub(super) seals: BTreeMap<WalId, Seal>,
     /// Files of generations below this one are obsolete, and are ignored.
     pub(super) retired_below: Generation,
     pub(super) end_markers: BTreeMap<WalId, WalEndMarker>,
@@ -175,20 +175,19 @@ pub(super) fn merge_checkpoints(
 /// Adds a seal, which records the end LSN of a previous run's WAL. If two later runs sealed the
 /// same WAL at different LSNs, which should not happen, the lower LSN wins, because no data beyond
 /// it was served.
-pub(super) fn add_seal(seals: &mut BTreeMap<WalId, u64>, seal: Seal) {
-    seals
-        .entry(WalId::new(seal.generation, seal.shard))
-        .and_modify(|end| *end = seal.end_lsn.min(*end))
-        .or_insert(seal.end_lsn);
+pub(super) fn add_seal(seals: &mut BTreeMap<WalId, Seal>, seal: Seal) {
+    let end_lsn = seal.end_lsn;
+    let known = seals.entry(seal.wal()).or_insert(seal);
+    known.end_lsn = known.end_lsn.min(end_lsn);
 }
 
 impl Checkpoints {
-    /// Returns the end LSN that a later broker run recorded for this WAL in a seal, if any.
-    pub(super) fn seal_of(&self, wal: &WalId) -> Option<u64> {
+    /// Returns the seal that a later broker run recorded for this WAL, if any.
+    pub(super) fn seal_of(&self, wal: &WalId) -> Option<&Seal> {
         if mutant::is_injected(Mutant::StaleBatchPastSeal) {
             return None;
         }
-        self.seals.get(wal).copied()
+        self.seals.get(wal)
     }
 }
 
@@ -246,7 +245,9 @@ impl PreviousGenerations {
         // Collect what the checkpoints, the seals and the end marker say about this WAL.
         let key = wal.id();
         let mut known = checkpoints.known.get(&key).copied().unwrap_or_default();
-        known.seal = checkpoints.seal_of(&key);
+        let seal = checkpoints.seal_of(&key);
+        known.seal = seal.map(|seal| seal.end_lsn);
+        let cancelled = seal.map(|seal| seal.cancelled.clone());
         let end_marker = checkpoints.end_markers.get(&key);
         if let Some(end_marker) = end_marker {
             known.durable_lsn = known.durable_lsn.max(end_marker.durable_lsn);
@@ -273,7 +274,9 @@ impl PreviousGenerations {
         replay.file_base = self.files.len();
         replay.wal = key;
         replay.has_metadata = wal.shard == METADATA_SHARD;
+        replay.cancelled = cancelled.clone().map(BTreeSet::from_iter);
         let scanned = wal.scan(known, replay).await;
+        replay.end_unconfirmed(end_marker.map_or(0, |end_marker| end_marker.durable_lsn));
         replay.apply_end_marker(end_marker, known.from_lsn);
 
         // If the WAL's last batches may never have been fsynced, recovery must copy them later.
@@ -292,6 +295,7 @@ impl PreviousGenerations {
             generation: wal.generation,
             shard: wal.shard,
             end_lsn: scanned.end_lsn,
+            cancelled: cancelled.unwrap_or_default(),
         });
         self.files.extend(wal.files.iter().map(|file| OldFileInfo {
             name: file.name,
@@ -305,7 +309,10 @@ impl PreviousGenerations {
 /// needed data.
 fn report_missing_wals(wals: &[OldWal], checkpoints: &Checkpoints, replay: &mut Replay) {
     // Each of the three sources gives an LSN that a WAL is known to have reached.
-    let sealed = checkpoints.seals.iter().map(|(key, end)| (*key, *end));
+    let sealed = checkpoints
+        .seals
+        .iter()
+        .map(|(key, seal)| (*key, seal.end_lsn));
     let checkpointed = checkpoints
         .known
         .iter()

@@ -74,8 +74,8 @@ pub(super) fn extend_segments(log: &mut RecoveredLog, extent: &RecoveredExtent, 
     let end = extent.span.position + u64::from(extent.len);
 
     // An ordinary extent says nothing about the segment file. An *external* extent is a large
-    // append that was written directly to that file. Its WAL entry was written only after the
-    // file's fsync, so the entry proves how much of the file is durable.
+    // append that was written directly to that file. Its WAL entry is confirmed, or recovery
+    // makes the write durable, so the entry says how much of the file is durable.
     let durable_len = extent.external.map_or(0, |external| external.durable_len);
 
     let found = log

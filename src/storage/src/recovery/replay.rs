@@ -30,15 +30,17 @@
 
 mod extents;
 mod timelines;
+mod unconfirmed;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 
 use bytes::Bytes;
 
 use self::timelines::EntryOrigin;
+pub(super) use self::unconfirmed::UnconfirmedRound;
 use super::reconcile::{extend_segments, fits_segments, length_fits};
-use super::scan::{LostRange, ScanSink};
+use super::scan::{BodyLocation, LostRange, ScanSink};
 use crate::error::{Corrupt, StorageError};
 use crate::ids::{Timeline, TopicPartition, WalId};
 use crate::log::{BatchSummary, EpochStart, LogCheckpoint, RecoveredExtent, RecoveredLog};
@@ -55,6 +57,8 @@ pub(crate) struct Partition {
     /// The latest generation and shard that has a checkpoint entry or records of the log.
     last_writer: WalId,
     extents: Vec<RecoveredExtent>,
+    /// The external extents that their WAL does not confirm, in offset order.
+    unconfirmed: Vec<UnconfirmedRound>,
     /// For each segment with an external extent, by base offset: the file position and the bytes of
     /// the last such extent's last block. See [`RecoveredLog::last_blocks`].
     last_blocks: BTreeMap<i64, (u64, Bytes)>,
@@ -128,6 +132,11 @@ pub(crate) struct Replay {
     pub(crate) wal: WalId,
     /// Whether the WAL being scanned belongs to the metadata shard.
     pub(crate) has_metadata: bool,
+    /// The LSNs of the entries that the seal of the WAL being scanned cancels. `None` if it has no
+    /// seal.
+    pub(crate) cancelled: Option<BTreeSet<u64>>,
+    /// The entries of the WAL being scanned that are not confirmed so far, in LSN order.
+    unconfirmed: VecDeque<UnconfirmedRound>,
 }
 
 /// A range of unreadable WAL batches.
@@ -257,8 +266,12 @@ const METADATA_REMEDY: &str = "they may define topics, so startup was aborted wi
                                backup";
 
 impl ScanSink for Replay {
-    fn entry(&mut self, header: &EntryHeader, body: &[u8], file: usize, position: u64) {
-        let file = self.file_base + file;
+    fn entry(&mut self, header: &EntryHeader, body: &[u8], location: BodyLocation) {
+        let file = self.file_base + location.file;
+        let position = location.position;
+        if self.is_cancelled(header, location.lsn) {
+            return;
+        }
 
         // An extent from before a truncation counts only up to the offset of that truncation. Any
         // other entry must be from the log's current timeline.
@@ -270,10 +283,19 @@ impl ScanSink for Replay {
         }
 
         match header.kind {
-            EntryKind::WalExtent | EntryKind::Relocated | EntryKind::External => {
+            EntryKind::WalExtent
+            | EntryKind::Relocated
+            | EntryKind::External
+            | EntryKind::Unconfirmed => {
                 let partition = self.partitions.entry(header.tp).or_default();
                 partition.last_writer = partition.last_writer.max(self.wal);
-                partition.add(header, body, file, position);
+
+                // A seal confirms all entries that it does not cancel.
+                if header.kind == EntryKind::Unconfirmed && self.cancelled.is_none() {
+                    self.hold_unconfirmed(header, body, BodyLocation { file, ..location });
+                } else {
+                    partition.add(header, body, file, position);
+                }
             }
             EntryKind::LogStart => {
                 let partition = self.partitions.entry(header.tp).or_default();
@@ -299,11 +321,18 @@ impl ScanSink for Replay {
                 partition.lacks_truncation |= partition.record.is_none();
             }
             // The seals are read separately, before the scan.
-            EntryKind::Seal => {}
+            EntryKind::Seal | EntryKind::Cancel => {}
         }
     }
 
-    fn lost(&mut self, header: &EntryHeader, corruption: &Corrupt) {
+    fn confirmed(&mut self, lsn: u64) {
+        self.confirm_below(lsn);
+    }
+
+    fn lost(&mut self, header: &EntryHeader, lsn: u64, corruption: &Corrupt) {
+        if self.is_cancelled(header, lsn) {
+            return;
+        }
         if let Some(Truncated { partition, end }) = self.truncated_at(header) {
             partition.lost.push(LostExtent {
                 end: header.end.min(end),
@@ -316,7 +345,10 @@ impl ScanSink for Replay {
         }
 
         match header.kind {
-            EntryKind::WalExtent | EntryKind::Relocated | EntryKind::External => {
+            EntryKind::WalExtent
+            | EntryKind::Relocated
+            | EntryKind::External
+            | EntryKind::Unconfirmed => {
                 let partition = self.partitions.entry(header.tp).or_default();
                 partition.lost.push(LostExtent {
                     end: header.end,
@@ -329,6 +361,7 @@ impl ScanSink for Replay {
             }
             EntryKind::LogStart
             | EntryKind::Seal
+            | EntryKind::Cancel
             | EntryKind::Truncated
             | EntryKind::EpochStart => self.unattributed_losses.push(corruption.clone()),
         }
@@ -385,6 +418,8 @@ impl Partition {
         now_ms: i64,
         replay: &Replay,
     ) -> RecoveredLog {
+        assert!(self.unconfirmed.is_empty(), "rounds are checked first");
+
         // Start from the checkpoint entry, with the log ending where its segment files end.
         let record = self.record.take();
         let expected_end = record.as_ref().map_or(0, |record| record.end);

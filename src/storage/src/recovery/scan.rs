@@ -54,12 +54,24 @@ pub(crate) struct OldWal {
     pub(crate) unplaced: Vec<PathBuf>,
 }
 
+/// The place of an entry's body.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct BodyLocation {
+    /// The index of the WAL file.
+    pub(crate) file: usize,
+    /// The byte position in that file.
+    pub(crate) position: u64,
+    pub(crate) lsn: u64,
+}
+
 /// Receiver of the results of a WAL scan.
 pub(crate) trait ScanSink {
-    /// Handles a valid entry. `position` is the position of its body in the file with index `file`.
-    fn entry(&mut self, header: &EntryHeader, body: &[u8], file: usize, position: u64);
-    /// Handles an acknowledged entry whose body is corrupt.
-    fn lost(&mut self, header: &EntryHeader, corruption: &Corrupt);
+    /// Handles a valid entry.
+    fn entry(&mut self, header: &EntryHeader, body: &[u8], location: BodyLocation);
+    /// Handles an acknowledged entry whose body, at `lsn`, is corrupt.
+    fn lost(&mut self, header: &EntryHeader, lsn: u64, corruption: &Corrupt);
+    /// Handles the proof that the unconfirmed entries below `lsn` had durable records.
+    fn confirmed(&mut self, lsn: u64);
     /// Handles corruption that caused no data loss.
     fn harmless_corruption(&mut self, corruption: Corrupt);
     /// Handles acknowledged WAL batches whose entries are unreadable.
@@ -347,6 +359,7 @@ impl OldWal {
             prev_crc: 0,
             length: u32::try_from(length).ok()?,
             durable_lsn: 0,
+            confirmed_lsn: 0,
             entries: u32::try_from(entries).ok()?,
             checkpoint: 0,
         };
@@ -387,6 +400,7 @@ impl OldWal {
         while known.seal.is_none_or(|seal| state.lsn < seal) {
             match self.read_batch_at(state.lsn, state.before).await {
                 ReadOutcome::Whole(header, header_crc, wal_batch) => {
+                    sink.confirmed(header.confirmed_lsn);
                     self.emit_batch(&header, &wal_batch, sink);
                     state.advance_past(&header, header_crc, has_content(&header, &wal_batch));
                 }
@@ -545,8 +559,12 @@ impl OldWal {
         let begin = file.position_of(header.lsn);
         for entry in entries {
             if let Some(body) = entry.body(wal_batch) {
-                let position = begin + u64::from(entry.body_offset);
-                sink.entry(&entry, body, index, position);
+                let location = BodyLocation {
+                    file: index,
+                    position: begin + u64::from(entry.body_offset),
+                    lsn: header.lsn + u64::from(entry.body_offset),
+                };
+                sink.entry(&entry, body, location);
             }
         }
     }
@@ -595,13 +613,14 @@ impl OldWal {
                 continue;
             }
             let Some(body) = repair_body(&entry, wal_batch) else {
-                sink.lost(&entry, &entry_corruption(&entry, &corruption));
+                let lsn = header.lsn + u64::from(entry.body_offset);
+                sink.lost(&entry, lsn, &entry_corruption(&entry, &corruption));
                 continue;
             };
 
             // Only metadata bodies are repaired. The location is a dummy, because metadata is never
             // read back by position.
-            sink.entry(&entry, &body, 0, 0);
+            sink.entry(&entry, &body, BodyLocation::default());
             let what = "corrected a single-bit error in a metadata entry";
             sink.harmless_corruption(Corrupt {
                 what: what.to_owned(),
@@ -738,7 +757,7 @@ async fn infer_shape(
 /// not count, because the next recovery can obtain them elsewhere.
 fn has_content(header: &WalBatchHeader, wal_batch: &Bytes) -> bool {
     let mut entries = entry_headers(header, wal_batch).flatten();
-    entries.any(|entry| entry.kind != EntryKind::Seal)
+    entries.any(|entry| !matches!(entry.kind, EntryKind::Seal | EntryKind::Cancel))
 }
 
 /// Returns whether every entry of the batch has a valid header and a valid body.

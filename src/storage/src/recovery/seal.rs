@@ -30,14 +30,21 @@ use crate::wal::batch::{BatchChain, BatchLayout, build_header_only_batch};
 use crate::wal::file::{Fill, WalFile, WalName};
 use crate::wal::format::{BatchLink, EntryHeader, EntryKind, entry_headers};
 
-/// Encodes a seal as a WAL entry without a body: the shard is stored as the partition, the
-/// generation as the base offset, and the end LSN as the end offset.
-fn entry_of(seal: &Seal) -> EntryHeader {
+/// Encodes a seal as WAL entries without bodies: one for the end LSN, and one for each cancelled
+/// entry. The shard is stored as the partition, the generation as the base offset, and the LSN as
+/// the end offset.
+fn entries_of(seal: &Seal) -> impl Iterator<Item = EntryHeader> {
     let partition = i32::from(seal.shard);
     let tp = TopicPartition::new(uuid::Uuid::nil(), partition);
     let generation = i64::try_from(seal.generation.0).expect("generation fits in i64");
-    let end = i64::try_from(seal.end_lsn).expect("LSN fits in i64");
-    EntryHeader::plain(EntryKind::Seal, tp, generation, end)
+    let entry = move |kind, lsn: u64| {
+        let lsn = i64::try_from(lsn).expect("LSN fits in i64");
+        EntryHeader::plain(kind, tp, generation, lsn)
+    };
+
+    let cancels = seal.cancelled.iter();
+    let cancels = cancels.map(move |lsn| entry(EntryKind::Cancel, *lsn));
+    std::iter::once(entry(EntryKind::Seal, seal.end_lsn)).chain(cancels)
 }
 
 /// Decodes a seal from its WAL entry. Returns `None` if a field is out of range.
@@ -51,6 +58,7 @@ fn seal_of(entry: &EntryHeader) -> Option<Seal> {
         generation: Generation(to_u62(entry.base)?),
         shard: u16::try_from(entry.tp.partition).ok()?,
         end_lsn: to_u62(entry.end).filter(|end| end.is_multiple_of(BLOCK))?,
+        cancelled: Vec::new(),
     })
 }
 
@@ -114,13 +122,13 @@ async fn seals_in_first_batch(file: &mut OldFile) -> Option<Vec<Seal>> {
     let header = file.header_at(0).await?.header;
     let wal_batch = file.wal_batch(&header).await?;
 
-    let mut seals = Vec::new();
+    let mut seals = Vec::<Seal>::new();
     for entry in entry_headers(&header, &wal_batch) {
         let entry = entry?;
-        if entry.kind == EntryKind::Seal
-            && let Some(seal) = seal_of(&entry)
-        {
-            seals.push(seal);
+        match (entry.kind, seals.last_mut()) {
+            (EntryKind::Seal, _) => seals.extend(seal_of(&entry)),
+            (EntryKind::Cancel, Some(seal)) => seal.cancelled.extend(u64::try_from(entry.end)),
+            _ => {}
         }
     }
     Some(seals)
@@ -171,7 +179,7 @@ pub(super) async fn seal_previous_wals(
     }
 
     // Create a file that is just large enough for the one batch.
-    let mut plan = BatchLayout::from_headers(seals.iter().map(entry_of).collect());
+    let mut plan = BatchLayout::from_headers(seals.iter().flat_map(entries_of).collect());
     let name = WalName {
         generation: dir_meta.generation,
         shard: 0,
@@ -197,6 +205,7 @@ pub(super) async fn seal_previous_wals(
         prev_lsn: 0,
         prev_crc: 0,
         durable_lsn: 0,
+        confirmed_lsn: 0,
         checkpoint: 0,
     };
     let built = build_header_only_batch(&mut plan, chain);

@@ -37,6 +37,7 @@ struct Key {
 }
 
 /// A segment file that is open and locked for appending.
+#[derive(Clone)]
 pub(crate) struct OpenSegment {
     pub(crate) file: File,
     pub(crate) path: PathBuf,
@@ -45,9 +46,9 @@ pub(crate) struct OpenSegment {
 }
 
 impl OpenSegment {
-    /// Opens a segment's file, creating it if `durable_len` is 0. `size` is the file's size if this
-    /// process has written it before. Otherwise an earlier process may have left bytes after
-    /// `durable_len`, and they are cut off.
+    /// Opens a segment's file. If `durable_len` is 0, reuses a spare file or creates one. `size` is
+    /// the file's size if this process has written it before. Otherwise an earlier process may have
+    /// left bytes after `durable_len`, and they are cut off.
     async fn open(
         shared: &StorageShard,
         log: &Log,
@@ -56,6 +57,11 @@ impl OpenSegment {
         size: Option<u64>,
     ) -> Result<Self, StorageError> {
         let path = log_path(&shared.config.data_dir, log.topic_partition(), name);
+        if durable_len == 0 && size.or(log.reused_file_size(name)).is_none() {
+            shared.spare_files.reuse(shared, log, name, &path).await?;
+        }
+        let size = size.or(log.reused_file_size(name));
+
         let file = match writer::open(shared, &path, durable_len == 0).await {
             Err(error) if durable_len > 0 && error.is_not_found() => {
                 return Err(writer::report_missing(log, path, durable_len));
@@ -70,6 +76,11 @@ impl OpenSegment {
         Ok(Self { file, path, size })
     }
 
+    /// Returns whether the file has allocated space for a write that ends at `end`.
+    pub(crate) fn has_space_upto(&self, end: u64) -> bool {
+        end.next_multiple_of(BLOCK) <= self.size
+    }
+
     /// Allocates and extends the file ahead of a write that ends at `end`, if the disk has plenty
     /// of space. Otherwise the write itself would extend the file, and Linux runs such a direct
     /// write synchronously, on a kernel thread.
@@ -81,7 +92,7 @@ impl OpenSegment {
     ) -> Result<(), StorageError> {
         // Nothing is needed within the allocated size. On tmpfs, preallocation would only use up
         // memory.
-        if end <= self.size || shared.config.in_memory_bytes.is_some() {
+        if self.has_space_upto(end) || shared.config.in_memory_bytes.is_some() {
             return Ok(());
         }
 
@@ -91,7 +102,7 @@ impl OpenSegment {
 
         // If the limit leaves no room, disk space is scarce or the preallocation fails, the write
         // extends the file itself. Preallocation does not change the file size, so set that too.
-        if size > end
+        if size >= end
             && shared.disk_budget.try_take_optional(size - end)
             && self.file.preallocate(size).await.is_ok()
         {

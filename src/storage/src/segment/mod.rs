@@ -8,6 +8,7 @@
 pub(crate) mod cache;
 pub(crate) mod index;
 pub(crate) mod locks;
+pub(crate) mod spares;
 pub(crate) mod writer;
 
 use std::path::{Path, PathBuf};

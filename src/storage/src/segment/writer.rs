@@ -29,7 +29,7 @@ use tailwater_shards::{
 
 use super::index::MemIndex;
 use super::{SegmentName, aborted_path, index_path, log_path};
-use crate::config::{BLOCK, blocks};
+use crate::config::{BLOCK, StorageConfig, blocks};
 use crate::deletion::remove_large_file;
 use crate::error::{Corrupt, ReadError, StorageError};
 use crate::log::{FlushRange, Log, WalExtent};
@@ -126,9 +126,12 @@ pub(crate) async fn write_range(
     file: &File,
     path: &Path,
 ) -> Result<bool, StorageError> {
-    truncate_to_durable_len(file, path, range.from).await?;
-    if !range.completes {
-        preallocate_if_due(shared, range, file).await;
+    // A reused file keeps its size, so that the write allocates nothing.
+    if log.reused_file_size(range.name).is_none() {
+        truncate_to_durable_len(file, path, range.from).await?;
+        if !range.completes {
+            preallocate_if_due(shared, range, file).await;
+        }
     }
 
     if !write_steps(shared, log, range, file, path).await? {
@@ -241,9 +244,9 @@ async fn handle_missing_segment(
     // Trim the log to find out whether this segment is below the log start offset. Trimming returns
     // each removed segment only once, so the files of all of them must be deleted here.
     let mut is_trimmed = log.is_dropped();
-    for name in log.trim() {
-        is_trimmed |= name == range.name;
-        remove_segment(shared, log, name).await?;
+    for segment in log.trim() {
+        is_trimmed |= segment.name() == range.name;
+        remove_segment(shared, log, segment.name()).await?;
     }
     if is_trimmed {
         return Ok(0);
@@ -270,7 +273,7 @@ pub(super) fn report_missing(log: &Log, path: PathBuf, position: u64) -> Storage
 /// An earlier process may have written further. If its fsync then failed, the larger file size is
 /// visible but not on disk, and no later fsync persists it. New data that overwrote that range in
 /// place could then lie beyond the durable file size.
-pub(super) async fn truncate_to_durable_len(
+pub(crate) async fn truncate_to_durable_len(
     file: &File,
     path: &Path,
     durable_len: u64,
@@ -434,7 +437,7 @@ pub(crate) async fn open_unsynced(
     };
 
     let file = file.map_err(StorageError::io("cannot open", path))?;
-    lock(shared, &file, path).await?;
+    lock(&shared.config, &file, path).await?;
     Ok(file)
 }
 
@@ -456,8 +459,12 @@ pub(crate) async fn create_all(directory: &Path) -> std::io::Result<()> {
 
 /// Locks a segment file for writing. A killed process holds its lock until its in-flight writes
 /// complete; without the lock, a late write of a padded last block could overwrite newer data.
-async fn lock(shared: &StorageShard, file: &File, path: &Path) -> Result<(), StorageError> {
-    let until = now() + Duration::from_millis(shared.config.lock_wait_ms);
+pub(crate) async fn lock(
+    config: &StorageConfig,
+    file: &File,
+    path: &Path,
+) -> Result<(), StorageError> {
+    let until = now() + Duration::from_millis(config.lock_wait_ms);
     while !file
         .try_lock()
         .map_err(StorageError::io("cannot lock", path))?

@@ -139,9 +139,13 @@ impl BatchLayout {
                 }
                 PendingEntry::External(entry) => {
                     let tp = entry.log.topic_partition();
-                    let len = entry.body.len();
+                    let kind = if entry.segment_sync.is_done() {
+                        EntryKind::External
+                    } else {
+                        EntryKind::Unconfirmed
+                    };
                     PlannedEntry {
-                        header: extent_header(EntryKind::External, tp, &entry.span, len),
+                        header: extent_header(kind, tp, &entry.span, entry.body.len()),
                         log: Some(entry.log.clone()),
                     }
                 }
@@ -250,6 +254,7 @@ pub(crate) struct BatchChain {
     pub(crate) prev_lsn: u64,
     pub(crate) prev_crc: u32,
     pub(crate) durable_lsn: u64,
+    pub(crate) confirmed_lsn: u64,
     pub(crate) checkpoint: u64,
 }
 
@@ -264,6 +269,7 @@ impl BatchChain {
             prev_crc: self.prev_crc,
             length: u32::try_from(length).expect("a WAL batch is far below 4 GiB"),
             durable_lsn: self.durable_lsn,
+            confirmed_lsn: self.confirmed_lsn,
             entries: u32::try_from(entries).expect("entry count is bounded by the batch size"),
             checkpoint: self.checkpoint,
         }

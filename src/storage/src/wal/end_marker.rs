@@ -28,6 +28,7 @@
 use std::cell::{Cell, RefCell};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use tailwater_codec::disk::{Reader, Writer};
@@ -70,7 +71,8 @@ pub(crate) struct LogEndEntry {
 pub(crate) struct WalEndMarker {
     /// The number of slots written so far. The slot with the higher number is the newer one.
     seq: u64,
-    /// Every WAL batch that starts below this LSN was durable.
+    /// Every WAL batch that starts below this LSN was durable, and so were the records of its
+    /// [unconfirmed entries](super::unconfirmed).
     pub(crate) durable_lsn: u64,
     /// The per-log rows and `metadata_end` reflect every WAL batch from this LSN up to
     /// `durable_lsn`.
@@ -296,6 +298,9 @@ impl LogEnds {
     /// Applies a WAL batch that has become durable.
     fn note(&mut self, batch: &InFlightBatch) {
         for update in &batch.log_updates {
+            if update.is_unconfirmed {
+                continue;
+            }
             let tp = update.log.topic_partition();
             self.note_log(
                 tp,
@@ -367,10 +372,11 @@ impl LogEnds {
         self.complete_from = self.complete_from.max(newest_dropped_lsn + 1);
     }
 
-    /// Builds the next end marker, and gives it the next `seq`. Drops the rows below `replay_lsn`,
-    /// where recovery starts to replay the WAL, because the checkpoint covers them.
-    fn next_marker(&mut self, replay_lsn: u64) -> WalEndMarker {
-        self.rows.retain(|_, row| row.lsn >= replay_lsn);
+    /// Builds the next end marker, and gives it the next `seq`. `covered` starts where recovery
+    /// starts to replay the WAL, and ends at the confirmed LSN. Drops the rows below it, because
+    /// the checkpoint covers them.
+    fn next_marker(&mut self, covered: Range<u64>) -> WalEndMarker {
+        self.rows.retain(|_, row| row.lsn >= covered.start);
         self.drop_oldest_rows();
         self.seq += 1;
 
@@ -383,7 +389,7 @@ impl LogEnds {
         };
         WalEndMarker {
             seq: self.seq,
-            durable_lsn: self.durable_lsn,
+            durable_lsn: self.durable_lsn.min(covered.end),
             complete_from: self.complete_from,
             metadata_end: self.metadata_end,
             rows: self.rows.iter().map(row).collect(),
@@ -446,6 +452,17 @@ impl EndMarkerFile {
             return;
         }
         self.ends.borrow_mut().note(batch);
+        self.mark_changed();
+    }
+
+    /// Records the end of a log whose [unconfirmed entry](super::unconfirmed) is now confirmed.
+    pub(super) fn note_confirmed(&self, row: &LogEndEntry) {
+        let mut ends = self.ends.borrow_mut();
+        ends.note_log(row.tp, row.timeline, Some(row.end), None, row.lsn);
+        self.mark_changed();
+    }
+
+    fn mark_changed(&self) {
         if self.changed_at.get().is_none() {
             self.changed_at.set(Some(now()));
             self.writer_work.notify_one();
@@ -460,9 +477,9 @@ impl EndMarkerFile {
         }
     }
 
-    /// Writes the end marker if it has changed, with an fsync if `durably` is set. Rows below
-    /// `replay_lsn` are omitted.
-    pub(super) async fn persist(&self, replay_lsn: u64, durably: bool) {
+    /// Writes the end marker if it has changed, with an fsync if `durably` is set. `covered` returns
+    /// the LSNs from where recovery starts to replay the WAL up to the confirmed LSN.
+    pub(super) async fn persist(&self, covered: impl FnOnce() -> Range<u64>, durably: bool) {
         let _writing = self.writing.acquire(1).await;
         self.is_durable_write_requested.set(false);
 
@@ -474,7 +491,7 @@ impl EndMarkerFile {
         }
 
         self.unsynced.set(!durably);
-        if let Err(error) = self.write(replay_lsn, durably).await {
+        if let Err(error) = self.write(covered(), durably).await {
             if !error.is_no_space() {
                 fatal(&format!("failed to write the WAL end marker: {error}"));
             }
@@ -486,14 +503,14 @@ impl EndMarkerFile {
     }
 
     /// Writes the current marker to the older of the two slots.
-    async fn write(&self, replay_lsn: u64, durably: bool) -> Result<(), StorageError> {
+    async fn write(&self, covered: Range<u64>, durably: bool) -> Result<(), StorageError> {
         let opened = self.file.borrow().clone();
         let file = match opened {
             Some(file) => file,
             None => self.create().await?,
         };
 
-        let marker = self.ends.borrow_mut().next_marker(replay_lsn);
+        let marker = self.ends.borrow_mut().next_marker(covered);
         let slot_index = marker.seq % 2;
         let position = BLOCK_BYTES as u64 + slot_index * SLOT_BYTES as u64;
         let buf = marker
@@ -580,7 +597,7 @@ mod tests {
     #[test]
     fn slot_round_trips_and_detects_bit_flips() {
         let id = Uuid::from_u128(9);
-        let marker = ends(2).next_marker(0);
+        let marker = ends(2).next_marker(0..u64::MAX);
         let slot = marker.encode(id, KEY);
         assert_eq!(WalEndMarker::decode(&slot, id, KEY), Some(marker));
         assert_eq!(WalEndMarker::decode(&slot, Uuid::nil(), KEY), None);
@@ -598,9 +615,9 @@ mod tests {
     #[test]
     fn full_slot_keeps_most_recently_changed_logs() {
         let most = i32::try_from(ROWS_MAX).unwrap();
-        let all = ends(most).next_marker(0);
+        let all = ends(most).next_marker(0..u64::MAX);
         assert!(all.rows.len() == ROWS_MAX && all.lsn_range().accounts_for(0, all.durable_lsn));
-        let marker = ends(most + 1).next_marker(0);
+        let marker = ends(most + 1).next_marker(0..u64::MAX);
         assert_eq!(marker.rows.len(), ROWS_MAX);
         assert!(!marker.lsn_range().accounts_for(0, marker.durable_lsn));
         assert!(marker.lsn_range().accounts_for(4096, marker.durable_lsn));
@@ -614,7 +631,7 @@ mod tests {
 
     #[test]
     fn omits_rows_below_replay_lsn() {
-        let marker = ends(3).next_marker(4096);
+        let marker = ends(3).next_marker(4096..u64::MAX);
         assert_eq!(marker.rows.len(), 2);
         assert_eq!(marker.complete_from, 0);
     }
@@ -626,7 +643,7 @@ mod tests {
             ends.note_log(tp(partition), Timeline(2), Some(1), None, 8192);
         }
         ends.durable_lsn = 1 << 20;
-        let marker = ends.next_marker(0);
+        let marker = ends.next_marker(0..u64::MAX);
         assert!(marker.rows.is_empty() && !marker.lsn_range().accounts_for(8192, 1 << 20));
     }
 

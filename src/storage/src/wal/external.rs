@@ -1,13 +1,13 @@
 //! On-disk format of the body of an external entry: a WAL entry whose record batches were written
 //! directly to their segment file. See [`crate::bypass`].
 //!
-//! A large append is not copied into the write-ahead log (WAL). Once it is fsynced in its segment,
-//! the WAL gets this small entry instead, built by [`encode`]. Recovery and reads use
-//! [`ExternalBody::decode`].
+//! A large append is not copied into the write-ahead log (WAL). The WAL gets this small entry
+//! instead, built by [`encode`]. Recovery and reads use [`ExternalBody::decode`].
 //!
 //! | field | bytes |
 //! |---|---|
 //! | number of record batches | 2 |
+//! | the [`SegmentWrite`] | 24 |
 //! | for each batch, its header and its transaction marker, if it is one | 61 + 5 |
 //! | the batches' bytes in their last block of the segment file | 1 to 4,096 |
 //! | CRC-32C of the above, which is checked when the body is read without its entry header | 4 |
@@ -25,12 +25,13 @@ use tailwater_record::{BatchHeader, EndTxnMarker, HEADER_BYTES, batches, crc32c}
 use tailwater_shards::BLOCK_BYTES;
 
 use crate::config::{BATCH_BYTES_MAX, BLOCK};
+use crate::ids::Timeline;
 
 /// Maximum number of record batches in one external entry.
 pub(crate) const EXTERNAL_BATCHES_MAX: usize = 512;
 
-/// Size of the count of record batches, which starts the body.
-const COUNT_BYTES: usize = 2;
+/// Size of the count of record batches and the [`SegmentWrite`], which start the body.
+const HEAD_BYTES: usize = 26;
 /// Size of the checksum, which ends the body.
 const CRC_BYTES: usize = 4;
 /// Size of a batch's marker: its code and the coordinator epoch.
@@ -40,7 +41,7 @@ const MARKER_BYTES: usize = 5;
 pub(crate) const BATCH_DESCRIPTION_BYTES: usize = HEADER_BYTES + MARKER_BYTES;
 
 const _: () = assert!(
-    COUNT_BYTES + EXTERNAL_BATCHES_MAX * BATCH_DESCRIPTION_BYTES + BLOCK_BYTES + CRC_BYTES
+    HEAD_BYTES + EXTERNAL_BATCHES_MAX * BATCH_DESCRIPTION_BYTES + BLOCK_BYTES + CRC_BYTES
         <= u16::MAX as usize,
     "the length of a body is stored in 16 bits"
 );
@@ -59,6 +60,20 @@ pub(crate) struct BatchDescription {
     pub(crate) marker: Option<EndTxnMarker>,
 }
 
+/// What recovery needs to check the segment write of an [unconfirmed](super::unconfirmed) entry.
+/// It is all zeros if the segment was fsynced before the entry was queued.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SegmentWrite {
+    /// The timeline in the name of the segment's file.
+    pub(crate) segment_timeline: Timeline,
+    /// The position at which the write starts, at or before the first batch.
+    pub(crate) position: u64,
+    /// CRC-32C of the written blocks, without the last one.
+    pub(crate) crc: u32,
+    /// The log's earlier segment writes below this offset were already fsynced.
+    pub(crate) synced_end: i64,
+}
+
 /// Returns the segment position of the block that holds the byte before `end_position`.
 pub(crate) fn last_block_position(end_position: u64) -> u64 {
     (end_position - 1) / BLOCK * BLOCK
@@ -72,13 +87,18 @@ pub(crate) fn body_len(len: usize) -> NonZeroU16 {
 
 /// Encodes the body for `records`: at most [`EXTERNAL_BATCHES_MAX`] valid batches that start at
 /// `position` of their segment and are longer than a block.
-pub(crate) fn encode(records: &[u8], position: u64) -> Bytes {
+pub(crate) fn encode(records: &[u8], position: u64, write: SegmentWrite) -> Bytes {
     let mut body =
-        Vec::with_capacity(COUNT_BYTES + BATCH_DESCRIPTION_BYTES + BLOCK_BYTES + CRC_BYTES);
+        Vec::with_capacity(HEAD_BYTES + BATCH_DESCRIPTION_BYTES + BLOCK_BYTES + CRC_BYTES);
     let found: Vec<_> = batches(records).map_while(Result::ok).collect();
     assert!(found.len() <= EXTERNAL_BATCHES_MAX && records.len() > BLOCK_BYTES);
 
     body.put_u16_le(found.len() as u16);
+    body.put_u32_le(write.segment_timeline.0);
+    body.put_u64_le(write.position);
+    body.put_u32_le(write.crc);
+    body.put_i64_le(write.synced_end);
+
     for batch in found {
         let bytes = records.get(batch.range).expect("the batch is complete");
         let (header_bytes, _) = bytes.split_at(HEADER_BYTES);
@@ -103,6 +123,7 @@ pub(crate) fn encode(records: &[u8], position: u64) -> Bytes {
 /// The decoded body of an external entry.
 #[derive(Debug)]
 pub(crate) struct ExternalBody<'a> {
+    pub(crate) write: SegmentWrite,
     pub(crate) batches: Vec<BatchDescription>,
     /// Segment position of `last_block`. The file is durable up to there.
     pub(crate) last_block_position: u64,
@@ -120,6 +141,12 @@ impl<'a> ExternalBody<'a> {
             return None;
         }
 
+        let write = SegmentWrite {
+            segment_timeline: Timeline(r.u32().ok()?),
+            position: r.u62().ok()?,
+            crc: r.u32().ok()?,
+            synced_end: r.i64().ok()?,
+        };
         let batches = (0..count).map(|_| decode_batch(&mut r));
         let batches: Vec<_> = batches.collect::<Option<_>>()?;
         let lengths = batches.iter().map(|batch| batch.header.total_bytes());
@@ -131,11 +158,14 @@ impl<'a> ExternalBody<'a> {
         // The batches must start before their last block, and the rest of the body must be exactly
         // their part of that block.
         let end_position = position.checked_add(len as u64)?;
-        let last_block = covered.get(COUNT_BYTES + count * BATCH_DESCRIPTION_BYTES..)?;
+        let last_block = covered.get(HEAD_BYTES + count * BATCH_DESCRIPTION_BYTES..)?;
         let last_block_position = last_block_position(end_position);
         let is_valid = last_block_position > position
+            && write.position <= position
+            && write.position.is_multiple_of(BLOCK)
             && last_block_position + last_block.len() as u64 == end_position;
         is_valid.then_some(Self {
+            write,
             batches,
             last_block_position,
             last_block,
@@ -178,6 +208,13 @@ mod tests {
         coordinator_epoch: 9,
     };
 
+    const WRITE: SegmentWrite = SegmentWrite {
+        segment_timeline: Timeline(3),
+        position: 0,
+        crc: 4,
+        synced_end: 5,
+    };
+
     fn records() -> Vec<u8> {
         let record = NewRecord {
             timestamp: 1,
@@ -194,8 +231,9 @@ mod tests {
         let records = records();
         let aligned_end = 2 * BLOCK - records.len() as u64;
         for position in [0, 1, aligned_end - 1, aligned_end, aligned_end + 1] {
-            let body = encode(&records, position);
+            let body = encode(&records, position, WRITE);
             let decoded = ExternalBody::decode(&body, position).unwrap();
+            assert_eq!(decoded.write, WRITE);
             let markers: Vec<_> = decoded.batches.iter().map(|batch| batch.marker).collect();
             assert_eq!(markers, [None, Some(MARKER)]);
             assert!((1..=BLOCK_BYTES).contains(&decoded.last_block.len()));
@@ -207,7 +245,7 @@ mod tests {
 
     #[test]
     fn detects_every_flipped_byte_and_truncation() {
-        let body = encode(&records(), 0);
+        let body = encode(&records(), 0, WRITE);
         for at in 0..body.len() {
             let mut flipped = body.to_vec();
             flipped[at] ^= 1;
@@ -218,6 +256,6 @@ mod tests {
 
     #[test]
     fn format_is_unchanged() {
-        assert_golden("wal-external-body", &encode(&records(), 0));
+        assert_golden("wal-external-body", &encode(&records(), 0, WRITE));
     }
 }

@@ -33,6 +33,7 @@ use super::batch::{
     build_relocation_batch,
 };
 use super::cache::{BatchMemory, CachedExtent, CachedExtents};
+use super::end_marker::LogEndEntry;
 use super::format::{BatchLink, EntryKind};
 use super::listener::{WalExtent, WalPosition};
 use super::progress::{InFlightBatch, LogUpdate, RelocatedExtent};
@@ -145,7 +146,7 @@ impl Wal {
         }
 
         // Everything is durable. Write the final end marker, and wake all tasks so that they exit.
-        self.end_marker.persist(self.replay_lsn(), true).await;
+        self.persist_end_marker(true).await;
         self.stopped.set(true);
         self.signals.waiting.notify_one();
         self.signals.write_ready.notify_all();
@@ -205,8 +206,14 @@ impl Wal {
             // A periodic write is not fsynced if the WAL's own fsyncs flush the device's cache,
             // which DSYNC writes do not.
             let durably = is_requested || self.ring.borrow().current().has_dsync();
-            self.end_marker.persist(self.replay_lsn(), durably).await;
+            self.persist_end_marker(durably).await;
         }
+    }
+
+    /// Writes the end marker if it has changed, with an fsync if `durably` is set.
+    async fn persist_end_marker(&self, durably: bool) {
+        let covered = || self.replay_lsn()..self.confirmed_lsn();
+        self.end_marker.persist(covered, durably).await;
     }
 
     /// Decides what the flusher does next, and builds the batch if that is a write.
@@ -462,9 +469,11 @@ impl Wal {
     }
 
     /// Returns whether an idle WAL needs a no-op batch. It does if no header records yet that the
-    /// last real batch is durable, or that the latest checkpoint is.
+    /// last real batch is durable, how far the real batches are confirmed, or that the latest
+    /// checkpoint is durable.
     fn needs_noop(&self, chain: &ChainState) -> bool {
         chain.last_end_lsn > chain.recorded_durable_lsn
+            || chain.last_end_lsn.min(self.confirmed_lsn()) > chain.recorded_confirmed_lsn
             || chain.recorded_checkpoint < self.checkpoint.get()
     }
 
@@ -508,7 +517,8 @@ impl Wal {
             lsn: placement.lsn,
             prev_lsn: previous.lsn,
             prev_crc: previous.crc,
-            durable_lsn: self.progress.borrow().durable_lsn,
+            durable_lsn: self.durable_lsn(),
+            confirmed_lsn: self.confirmed_lsn(),
             checkpoint: self.checkpoint.get(),
         }
     }
@@ -538,6 +548,7 @@ impl Wal {
                     end: None,
                     log_start: (header.kind == EntryKind::LogStart).then_some(header.base),
                     bytes: 0,
+                    is_unconfirmed: false,
                 });
                 continue;
             }
@@ -554,21 +565,21 @@ impl Wal {
                 mem: Some(memory.slice(header)),
                 in_segment: false,
             };
-            match header.kind {
-                EntryKind::External => {
-                    let external = externals.next().expect("entries are in the items' order");
-                    self.cache_external(&mut extent, external);
-                }
-                _ => cached.push(CachedExtent {
+            if header.kind.is_external() {
+                let external = externals.next().expect("entries are in the items' order");
+                self.place_external(&mut extent, external);
+            } else {
+                cached.push(CachedExtent {
                     log: log.clone(),
                     base: header.base,
-                }),
+                });
             }
             log_updates.push(LogUpdate {
                 log: log.clone(),
                 end: Some(header.end),
                 log_start: None,
                 bytes: extent.wal_bytes(),
+                is_unconfirmed: header.kind == EntryKind::Unconfirmed,
             });
             log.placed(extent);
         }
@@ -580,8 +591,20 @@ impl Wal {
     }
 
     /// Makes `extent` refer to an external entry's records, and adds them to the tail cache. Those
-    /// records were written directly to their segment; the entry's body only describes them.
-    fn cache_external(&self, extent: &mut WalExtent, entry: &ExternalEntry) {
+    /// records are written directly to their segment; the entry's body only describes them.
+    fn place_external(&self, extent: &mut WalExtent, entry: &ExternalEntry) {
+        if !entry.segment_sync.is_done() {
+            let log_end = LogEndEntry {
+                tp: entry.log.topic_partition(),
+                timeline: entry.span.timeline,
+                end: entry.span.end,
+                log_start: 0,
+                lsn: extent.lsn,
+            };
+            let mut unconfirmed = self.unconfirmed.borrow_mut();
+            unconfirmed.push(log_end, entry.segment_sync.clone());
+        }
+
         extent.external_body_len = Some(external::body_len(entry.body.len()));
         extent.len = u32::try_from(entry.records.len()).expect("size is far below 4 GiB");
         extent.mem = Some(entry.records.clone());
@@ -610,6 +633,7 @@ impl Wal {
             metadata_end,
         } = effects;
 
+        let recorded_confirmed_lsn = self.confirmed_lsn();
         let mut progress = self.progress.borrow_mut();
         let end_lsn = placement.lsn + length as u64;
         self.chain.set(ChainState {
@@ -619,6 +643,7 @@ impl Wal {
             }),
             last_end_lsn: end_lsn,
             recorded_durable_lsn: progress.durable_lsn,
+            recorded_confirmed_lsn,
             recorded_checkpoint: self.checkpoint.get(),
             last_built_seq: end_seq,
         });

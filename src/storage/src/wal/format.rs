@@ -54,6 +54,9 @@ pub(crate) struct WalBatchHeader {
     pub(crate) length: u32,
     /// Every batch that starts below this LSN was durable when this batch was built.
     pub(crate) durable_lsn: u64,
+    /// Like `durable_lsn`, but the records of those batches' [unconfirmed
+    /// entries](super::unconfirmed) were durable in their segments too.
+    pub(crate) confirmed_lsn: u64,
     /// The number of entries.
     pub(crate) entries: u32,
     /// Number of the shard's last durable checkpoint when this batch was built; 0 if there was
@@ -86,6 +89,7 @@ impl WalBatchHeader {
         w.put_u32_le(self.length);
         w.put_u32_le(self.entries);
         w.put_u64_le(self.checkpoint);
+        w.put_u64_le(self.confirmed_lsn);
         w.fill(0);
         store_checksum(into)
     }
@@ -118,6 +122,7 @@ impl WalBatchHeader {
             length: r.u32()?,
             entries: r.u32()?,
             checkpoint: r.u62()?,
+            confirmed_lsn: r.u62()?,
         })
     }
 
@@ -158,6 +163,12 @@ pub(crate) enum EntryKind {
     /// An extent that was written directly to its segment file, or a relocated copy of such an
     /// entry. See [`super::external`] for its body.
     External,
+    /// Like [`Self::External`], but logged before the segment's fsync had completed. See
+    /// [`super::unconfirmed`].
+    Unconfirmed,
+    /// Part of the preceding [`Self::Seal`]: the unconfirmed entry whose body is at LSN `end` of
+    /// that WAL is void, because its records were torn.
+    Cancel,
 }
 
 impl EntryKind {
@@ -171,6 +182,8 @@ impl EntryKind {
             EntryKind::Truncated => 6,
             EntryKind::EpochStart => 7,
             EntryKind::External => 8,
+            EntryKind::Unconfirmed => 9,
+            EntryKind::Cancel => 10,
         }
     }
 
@@ -184,16 +197,20 @@ impl EntryKind {
             6 => EntryKind::Truncated,
             7 => EntryKind::EpochStart,
             8 => EntryKind::External,
+            9 => EntryKind::Unconfirmed,
+            10 => EntryKind::Cancel,
             _ => return None,
         })
     }
 
     /// Returns whether the entry adds record batches to a log.
     pub(crate) fn is_extent(self) -> bool {
-        matches!(
-            self,
-            EntryKind::WalExtent | EntryKind::Relocated | EntryKind::External
-        )
+        matches!(self, EntryKind::WalExtent | EntryKind::Relocated) || self.is_external()
+    }
+
+    /// Returns whether the entry describes record batches that are in their segment file.
+    pub(crate) fn is_external(self) -> bool {
+        matches!(self, EntryKind::External | EntryKind::Unconfirmed)
     }
 }
 
@@ -373,6 +390,7 @@ mod tests {
             prev_crc: 77,
             length: 4096,
             durable_lsn: 4096,
+            confirmed_lsn: 0,
             entries: 2,
             checkpoint: 3,
         };

@@ -44,6 +44,7 @@ pub(crate) mod reader;
 pub(crate) mod ring;
 pub(crate) mod staging;
 mod times;
+pub(crate) mod unconfirmed;
 mod wait;
 pub(crate) mod write_queue;
 mod writer;
@@ -71,6 +72,7 @@ use self::ring::Ring;
 use self::staging::{Staging, StagingLocation};
 use self::times::BatchTimeHistory;
 pub use self::times::WalBatchTimes;
+use self::unconfirmed::UnconfirmedEntries;
 pub use self::wait::WalWait;
 use self::write_queue::{PendingEntry, QueuedRecords, Relocation, WriteQueue, WriteRequirement};
 use self::writer::WriterState;
@@ -114,6 +116,7 @@ pub(crate) struct Wal {
     write_queue: RefCell<WriteQueue>,
     group_position: Cell<GroupPosition>,
     progress: RefCell<Progress>,
+    unconfirmed: RefCell<UnconfirmedEntries>,
     times: BatchTimeHistory,
     ring: RefCell<Ring>,
     tail_cache: RefCell<TailCache>,
@@ -233,6 +236,8 @@ struct ChainState {
     last_end_lsn: u64,
     /// The `durable_lsn` in the header of the last batch built.
     recorded_durable_lsn: u64,
+    /// The `confirmed_lsn` in the header of the last batch built.
+    recorded_confirmed_lsn: u64,
     /// The checkpoint number in the header of the last batch built.
     recorded_checkpoint: u64,
     /// The sequence number up to which the batches built so far cover the write queue.
@@ -275,6 +280,7 @@ impl Wal {
             write_queue: RefCell::default(),
             group_position: Cell::default(),
             progress: RefCell::new(Progress::from_lsn(start.durable_lsn)),
+            unconfirmed: RefCell::default(),
             times: BatchTimeHistory::default(),
             ring: RefCell::new(ring),
             tail_cache: RefCell::new(TailCache::new(config.tail_cache_bytes())),
@@ -286,6 +292,7 @@ impl Wal {
                 before: start.before,
                 last_end_lsn: start.durable_lsn,
                 recorded_durable_lsn: 0,
+                recorded_confirmed_lsn: 0,
                 recorded_checkpoint: 0,
                 last_built_seq: 0,
             }),

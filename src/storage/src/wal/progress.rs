@@ -60,6 +60,9 @@ pub(crate) struct LogUpdate {
     pub(crate) log_start: Option<i64>,
     /// Size of the extent in bytes.
     pub(crate) bytes: u64,
+    /// Whether the extent is [unconfirmed](super::unconfirmed), so that the WAL batch alone does
+    /// not make it durable.
+    pub(crate) is_unconfirmed: bool,
 }
 
 /// The new location of a relocated extent, effective once its WAL batch is durable.

@@ -364,6 +364,7 @@ mod tests {
             prev_crc: 0,
             length: u32::try_from(len).unwrap(),
             durable_lsn: 0,
+            confirmed_lsn: 0,
             entries: 1,
             checkpoint: 0,
         };

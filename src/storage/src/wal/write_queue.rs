@@ -21,6 +21,7 @@ use tailwater_shards::sync::Notify;
 
 use super::format::{ENTRY_HEADER_BYTES, EntryHeader, WAL_BATCH_HEADER_BYTES};
 use super::listener::WalListener;
+use super::unconfirmed::SegmentSync;
 use crate::ids::Timeline;
 
 /// The largest capacity that is kept for reuse by the next pending batch.
@@ -91,7 +92,7 @@ pub(crate) enum Mark {
     EpochStart(i32),
 }
 
-/// Record batches that are already durable in their segment file, except for their last block.
+/// Record batches that are written directly to their segment file, except for their last block.
 pub(crate) struct ExternalEntry {
     pub(crate) log: Rc<dyn WalListener>,
     pub(crate) span: LogSpan,
@@ -102,6 +103,8 @@ pub(crate) struct ExternalEntry {
     pub(crate) records: Bytes,
     /// The size of the allocation that `records` keeps alive.
     pub(crate) memory_bytes: usize,
+    /// The fsync that makes the batches durable in their segment file.
+    pub(crate) segment_sync: SegmentSync,
 }
 
 /// One queued append.

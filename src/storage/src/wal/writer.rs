@@ -390,6 +390,10 @@ impl Wal {
             }
         }
 
+        if !advance.durable.is_empty() {
+            self.confirm_entries();
+        }
+
         // A log's observer is the partition that owns it. Observers may append and read, so they
         // run only once all offsets have advanced.
         let any_kept = !advance.kept.is_empty();
@@ -415,10 +419,16 @@ impl Wal {
             }
         }
 
-        // Wake the segment flush task if it may be waiting for these batches to become durable:
-        // either to retire the files of previous generations, or to free a file of this WAL.
+        if any_durable {
+            self.wake_flush_task_after_fsync();
+        }
+    }
+
+    /// Wakes the segment flush task if it may be waiting for entries to become durable: either to
+    /// retire the files of previous generations, or to free a file of this WAL.
+    pub(super) fn wake_flush_task_after_fsync(&self) {
         let wants_every_fsync = !self.signals.flush_task_ignores_fsyncs.get();
-        if any_durable && (wants_every_fsync || self.used_percent() >= FREE_FROM_PERCENT) {
+        if wants_every_fsync || self.used_percent() >= FREE_FROM_PERCENT || self.is_starved() {
             self.signals.needs_segment_flush.notify_one();
         }
     }

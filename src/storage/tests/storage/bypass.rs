@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::join;
 use tailwater_record::BatchHeader;
-use tailwater_shards::sim::{IoKind, Matching, Simulation};
+use tailwater_shards::sim::{Faults, IoKind, Matching, Simulation};
 use tailwater_shards::{IoClass, dir, io_stats, sleep, timeout};
 use tailwater_storage::{
     Appended, Durability, Log, LogConfig, ReadError, StorageConfig, StorageError, verify,
@@ -28,6 +28,13 @@ fn put(log: &Log, bytes: usize) -> Appended {
 
 fn segment_writes() -> Matching {
     Matching::kind(IoKind::Write).on(".log")
+}
+
+/// Makes the disk too full for any segment to grow.
+fn fail_segment_growth(faults: &Faults) {
+    for kind in [IoKind::Preallocate, IoKind::Write] {
+        faults.fail_all(Matching::kind(kind).on(".log"), ENOSPC);
+    }
 }
 
 fn segment(partition: i32, base: i64) -> PathBuf {
@@ -106,11 +113,12 @@ fn slow_segment_delays_only_its_own_log() {
         let behind = put(&log, 100).end_offset();
         let overtaking = fill(&started, &other, 3, 100);
         timeout(SECOND, overtaking).await.unwrap();
-        sleep(SECOND).await;
+        sleep(2 * SECOND).await;
         assert_eq!(log.written_offset().0, 0);
         assert!(log.is_bypassing_wal() && started.storage.wal_stall() >= SECOND);
         log.wait_durable(behind).await.unwrap();
         assert_eq!(read_all(&log).await.len(), 2);
+        sleep(SECOND).await;
         assert!(!log.is_bypassing_wal());
         assert_eq!(started.storage.pending_bytes(), 0);
     });
@@ -176,7 +184,7 @@ pub fn check_checkpoint_during_commit(seed: u64) {
         let appends = async {
             for _ in 0..2 {
                 sleep(SECOND / 10).await;
-                append(&log, one(LARGE, 1), Durability::Cached).unwrap();
+                put(&log, LARGE);
                 sleep(SECOND / 10).await;
                 for _ in 0..8 {
                     put(&other, 3000);
@@ -205,7 +213,7 @@ fn batches_survive_a_checkpoint_during_their_commit() {
 #[test]
 fn full_disk_sends_accepted_batch_through_the_wal() {
     let mut sim = Simulation::new(7);
-    sim.faults().fail_all(segment_writes(), ENOSPC);
+    fail_segment_growth(&sim.faults());
     solo(&mut sim, &small(), |started| async move {
         until_files_are_ready().await;
         fill(&started, &started.log(0), 1, LARGE).await;
@@ -226,7 +234,7 @@ fn batch_too_large_for_the_wal_waits_for_space_without_blocking_retention() {
         let log = started.log(0);
         let storage = &started.storage;
         fill(&started, &log, 1, 100).await;
-        faults.fail_all(segment_writes(), ENOSPC);
+        fail_segment_growth(&faults);
         let mut durable = log.wait_durable(put(&log, 500_000).end_offset());
         assert!(timeout(SECOND, &mut durable).await.is_err());
         // The task that deletes segments also takes checkpoints, so a checkpoint must not wait for
@@ -269,7 +277,7 @@ fn drop_fails_queued_appends_and_leaves_a_consistent_checkpoint() {
 #[test]
 fn shutdown_without_space_abandons_the_batch_and_writes_no_checkpoint_with_it() {
     let mut sim = Simulation::new(9);
-    sim.faults().fail_all(segment_writes(), ENOSPC);
+    fail_segment_growth(&sim.faults());
     solo(&mut sim, &small(), |started| async move {
         let log = started.log(0);
         fill(&started, &log, 1, 100).await;
@@ -290,6 +298,9 @@ fn corruption_in_the_last_large_batch_is_reported() {
     let mut sim = Simulation::new(10);
     solo(&mut sim, &small(), |started| async move {
         fill(&started, &started.log(0), 1, LARGE).await;
+
+        // Until the idle WAL has confirmed the batch, damage looks like a torn write.
+        sleep(SECOND).await;
     });
     assert_verifies(&mut sim);
     sim.faults().corrupt(&segment(0, 0), 10_000, 1).unwrap();

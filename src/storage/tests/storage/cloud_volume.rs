@@ -193,7 +193,9 @@ fn space_of_many_deleted_segments_is_freed() {
             },
         );
         fill(&started, &log, 41, 1_000_000).await;
-        sleep(SECOND).await;
+
+        // A log that is still busy would keep the files for reuse.
+        sleep(61 * SECOND).await;
         let before = free().await;
         log.advance_log_start(40).unwrap();
         sleep(2 * SECOND).await;

@@ -441,6 +441,8 @@ pub fn append(model: &Rc<RefCell<Model>>, log: &Log, value_bytes_max: u64) {
     let header = BatchHeader::parse(&body).unwrap();
     let sync = if cached && below(30) > 0 {
         Durability::Cached
+    } else if below(8) == 0 {
+        Durability::EarlyAck
     } else {
         Durability::Durable
     };

@@ -37,6 +37,7 @@ mod reads;
 mod real_disk;
 mod replica_truncation;
 mod returning_replicas;
+mod rounds;
 mod single_shard;
 mod staging;
 mod startup;

@@ -12,7 +12,14 @@ use crate::{
 };
 
 /// The injected storage bugs (mutants) that this crate's randomized tests can trigger.
-const BUGS: [Mutant; 55] = [
+const BUGS: [Mutant; 62] = [
+    Mutant::RoundDurableBeforeSync,
+    Mutant::RoundConfirmedBeforeSync,
+    Mutant::UnconfirmedRoundTrusted,
+    Mutant::StaleRoundAccepted,
+    Mutant::RoundNotRewritten,
+    Mutant::RoundRewrittenWithoutCopy,
+    Mutant::TornRoundNotCancelled,
     Mutant::AppendOvertakesBypass,
     Mutant::BypassSkipsBacklog,
     Mutant::BypassNotSynced,
@@ -87,6 +94,17 @@ const TRUNCATION_BUGS: [Mutant; 4] = [
     Mutant::ReadCrossesTruncation,
 ];
 
+/// Injected bugs in large appends that are in flight at a crash.
+const ROUND_BUGS: [Mutant; 7] = [
+    Mutant::RoundDurableBeforeSync,
+    Mutant::RoundConfirmedBeforeSync,
+    Mutant::UnconfirmedRoundTrusted,
+    Mutant::StaleRoundAccepted,
+    Mutant::RoundNotRewritten,
+    Mutant::RoundRewrittenWithoutCopy,
+    Mutant::TornRoundNotCancelled,
+];
+
 /// Maximum number of seeds tried per mutant.
 const SEEDS_MAX: u64 = 3000;
 
@@ -133,6 +151,7 @@ fn failure(bug: Mutant, seed: u64) -> Option<String> {
         _ if bug == Mutant::RetentionPassesHighWatermark => {
             cluster_node::check_retention_stops_at_high_watermark(seed);
         }
+        _ if ROUND_BUGS.contains(&bug) => crate::rounds::history(seed),
         _ if COMPACTION_BUGS.contains(&bug) => compaction::history(seed),
         _ if TRUNCATION_BUGS.contains(&bug) => crate::truncation::history(seed),
         3 if (seed / 4).is_multiple_of(2) => bit_rot::history(seed / 8),
@@ -175,14 +194,17 @@ fn first_line(text: &str) -> String {
     message.chars().take(110).collect()
 }
 
-/// `MUTANT_FROM=SEED` sets the first seed, and `MUTANT=NAME` selects a single mutant.
+/// `MUTANT_FROM=SEED` sets the first seed, and `MUTANT=NAME,...` selects mutants.
 #[test]
 #[ignore = "takes minutes; .ci/nightly runs it"]
 fn every_mutant_is_caught() {
     capture_panic_messages();
     let first = std::env::var("MUTANT_FROM").map_or(0, |from| from.parse().unwrap());
     let only = std::env::var("MUTANT").ok();
-    let wanted = |bug: &Mutant| only.as_ref().is_none_or(|name| *name == bug.name());
+    let wanted = |bug: &Mutant| {
+        only.as_ref()
+            .is_none_or(|names| names.split(',').any(|name| name == bug.name()))
+    };
     let left: Vec<Mutant> = BUGS.into_iter().rev().filter(wanted).collect();
     assert!(!left.is_empty(), "MUTANT does not name a storage mutant");
     let left = Mutex::new(left);

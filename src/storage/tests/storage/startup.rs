@@ -277,8 +277,8 @@ fn root_version(sim: &mut Simulation) -> u8 {
 }
 
 /// The versions of the root file at feature levels 1 and 2.
-const LEVEL_1_VERSION: u8 = 8;
-const LEVEL_2_VERSION: u8 = 9;
+const LEVEL_1_VERSION: u8 = 10;
+const LEVEL_2_VERSION: u8 = 11;
 
 fn with_level_2() -> StorageConfig {
     StorageConfig {
@@ -289,9 +289,9 @@ fn with_level_2() -> StorageConfig {
 
 #[test]
 fn startup_rejects_directory_of_a_prerelease_build() {
-    // Those builds wrote versions 1 to 7. Their feature bits were those of the first build, a
+    // Those builds wrote versions 1 to 9. Their feature bits were those of the first build, a
     // standalone broker, a cluster node and an encrypted cluster node.
-    for version in 1..=7 {
+    for version in 1..=9 {
         for feature_bits in [0, 0b101, 0b111, 0b1111] {
             let mut sim = prepared(9, &small());
             edit_root(&mut sim, move |block| {
@@ -350,6 +350,6 @@ fn startup_rejects_unknown_feature_bit() {
     let message = startup_error_without_changes(&mut sim, &small(), 1);
     assert_eq!(
         message,
-        "/data/root requires unsupported feature bit 5 (file format 8); use a newer version of Tailwater"
+        "/data/root requires unsupported feature bit 5 (file format 10); use a newer version of Tailwater"
     );
 }

@@ -204,6 +204,11 @@ fn large_batches_are_durable_when_acknowledged() {
             "cannot read events-0",
         );
     }
+    assert_caught(
+        Mutant::RoundDurableBeforeSync,
+        wal_bypass::followers_ahead_of_the_leaders_segment_commit_nothing,
+        "A waits for its segment",
+    );
 }
 
 #[test]

@@ -15,7 +15,7 @@ use crate::config::BLOCK;
 use crate::error::Corrupt;
 use crate::log::{BatchSummary, EpochStart, RecoveredExtent, RecoveredExternal};
 use crate::wal::external::{self, BatchDescription, ExternalBody};
-use crate::wal::format::{EntryHeader, EntryKind};
+use crate::wal::format::EntryHeader;
 use crate::wal::write_queue::LogSpan;
 
 /// The findings about a valid extent.
@@ -48,15 +48,16 @@ impl Partition {
 
         // Find the size of the extent's record batches and, for an external extent, how much of the
         // segment file is durable.
-        let found = match header.kind {
-            EntryKind::External => self.collect_external(header, body),
-            _ => self
-                .collect_batches(header, describe(body))
+        let found = if header.kind.is_external() {
+            self.collect_external(header, body)
+        } else {
+            self.collect_batches(header, describe(body))
                 .map(|_| ExtentContents {
                     len: header.body_len,
                     external: None,
-                }),
+                })
         };
+
         // The checksum matches, so an extent without the declared batches cannot have been written
         // by the broker.
         let Some(ExtentContents { len, external }) = found else {

@@ -28,7 +28,7 @@ use super::{Partition, Replay, Truncated};
 use crate::dir_meta::Mode;
 use crate::ids::{Timeline, TopicPartition, WalId};
 use crate::log::{LogCheckpoint, WholeBatches, whole_batches_below};
-use crate::wal::format::{EntryHeader, EntryKind};
+use crate::wal::format::EntryHeader;
 
 /// The writer of a checkpoint entry, and the entry's rank among those of other shards.
 pub(super) struct EntryOrigin {
@@ -68,7 +68,7 @@ impl Partition {
         file: usize,
         position: u64,
     ) {
-        if header.kind == EntryKind::External {
+        if header.kind.is_external() {
             let end = end.min(header.end);
             return self.add(&EntryHeader { end, ..*header }, body, file, position);
         }
