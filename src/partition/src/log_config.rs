@@ -9,12 +9,21 @@ const SEGMENTS_PER_LIMIT: u64 = 8;
 /// The smallest segment size that the division may produce.
 const LIMITED_SEGMENT_BYTES_MIN: u64 = 16 << 10;
 
-/// The shortest `flush.ms` of a diskless topic.
+/// The lowest `flush.ms` and `flush.bytes` of a diskless topic. Its log is only a cache of the
+/// bucket, so an fsync protects no record.
 const DISKLESS_FLUSH_MS_MIN: u64 = 10_000;
+const DISKLESS_FLUSH_BYTES_MIN: u64 = 16 << 20;
 
 /// Converts a topic's configuration to the storage configuration of its logs.
 pub fn log_config(topic: &Topic) -> LogConfig {
     let config = &topic.config;
+    let mut flush_ms = u64::try_from(config.flush_ms).expect("config minimum is 0");
+    let mut flush_bytes = u64::try_from(config.flush_bytes).expect("config minimum is positive");
+    if config.is_diskless {
+        flush_ms = flush_ms.max(DISKLESS_FLUSH_MS_MIN);
+        flush_bytes = flush_bytes.max(DISKLESS_FLUSH_BYTES_MIN);
+    }
+
     LogConfig {
         segment_bytes: segment_bytes(config),
         segment_ms: config.segment_ms,
@@ -24,19 +33,8 @@ pub fn log_config(topic: &Topic) -> LogConfig {
         compact: config.compact.then(|| compaction(config)),
         retention_ms: config.retention_ms,
         retention_bytes: config.retention_bytes,
-        flush_ms: flush_ms(config),
-        flush_bytes: u64::try_from(config.flush_bytes).expect("config minimum is positive"),
-    }
-}
-
-/// Returns `flush.ms`, which is raised for a diskless topic. Its log is only a cache of the bucket,
-/// so an fsync protects no record.
-fn flush_ms(config: &TopicConfig) -> u64 {
-    let configured = u64::try_from(config.flush_ms).expect("config minimum is 0");
-    if config.is_diskless {
-        configured.max(DISKLESS_FLUSH_MS_MIN)
-    } else {
-        configured
+        flush_ms,
+        flush_bytes,
     }
 }
 

@@ -274,7 +274,7 @@ impl Default for LogConfig {
             retention_ms: 7 * 24 * 3600 * 1000,
             retention_bytes: -1,
             flush_ms: 100,
-            flush_bytes: 16 << 20,
+            flush_bytes: 262_144,
         }
     }
 }

@@ -100,7 +100,7 @@ fn default_topic_config_matches_kafka() {
         compression: Compression::Producer,
         write_caching: false,
         flush_ms: 100,
-        flush_bytes: 16_777_216,
+        flush_bytes: 262_144,
         validate_records: true,
         schema_validation: None,
         leader_rack: None,

@@ -176,7 +176,7 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
     Key::works(
         "flush.bytes",
         LONG,
-        "16777216",
+        "262144",
         at_least(1),
         "With <code>write.caching=true</code>, the WAL is fsynced once this many bytes are \
          unsynced. Not a Kafka configuration.",

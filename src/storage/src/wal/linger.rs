@@ -135,6 +135,7 @@ impl Wal {
         let chain = self.chain_at(&placement);
         self.chain.update(|state| ChainState {
             recorded_durable_lsn: chain.durable_lsn,
+            recorded_confirmed_lsn: chain.confirmed_lsn,
             recorded_checkpoint: chain.checkpoint,
             ..state
         });

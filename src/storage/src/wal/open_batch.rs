@@ -233,6 +233,7 @@ mod tests {
             prev_lsn: 0,
             prev_crc: 0,
             durable_lsn: 0,
+            confirmed_lsn: 0,
             checkpoint: 0,
         };
         let mut bytes = vec![0; WAL_BATCH_HEADER_BYTES];

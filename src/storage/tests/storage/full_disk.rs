@@ -186,17 +186,22 @@ fn fill_disk_externally(seed: u64, before: usize) {
             counts.push(end);
         }
         // Deletions, both metadata entries and log start changes, must be logged even with no free
-        // space.
+        // space. The WAL may have only its reserve for them, which here is about ten batches.
         for partition in 10..20 {
             started.storage.append_metadata(Bytes::from_static(b"gone"));
+            started.log(partition - 10).advance_log_start(1).unwrap();
+            if partition % 5 < 4 {
+                continue;
+            }
             let durable = timeout(
                 Duration::from_secs(5),
                 started.storage.wait_metadata_durable(),
             );
             durable.await.expect("deletion timed out").unwrap();
+        }
+        for partition in 10..20 {
             started.storage.drop_log(tp(partition)).await;
             let log = started.log(partition - 10);
-            log.advance_log_start(1).unwrap();
             let durable = timeout(Duration::from_secs(5), log.wait_log_start_durable(1));
             durable.await.expect("log start change timed out").unwrap();
         }

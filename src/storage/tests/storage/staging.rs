@@ -223,7 +223,6 @@ fn open_batch_is_written_after_linger_and_is_no_stall() {
 fn full_size() -> StorageConfig {
     StorageConfig {
         staging_dir: Some(PathBuf::from("/memory")),
-        bypass_bytes_min: 4 << 20,
         disk_reserve_bytes: 0,
         ..StorageConfig::new(crate::harness::DATA)
     }
@@ -262,7 +261,7 @@ fn write_cached_record_is_written_about_twice() {
 /// Appends 384 MiB in write-cached batches of 128 KiB at about 250 MB/s, which turns the WAL over.
 /// Returns the device flushes per batch, as on a journaling file system: two for a sync that
 /// changes metadata, which any but the WAL's may do.
-fn flushes_per_large_batch(partitions: i32) -> f64 {
+fn flushes_per_large_batch(partitions: i32, flush_bytes: u64) -> f64 {
     const BATCHES: usize = 3072;
     let config = StorageConfig {
         memory_bytes: 240 << 20,
@@ -272,7 +271,13 @@ fn flushes_per_large_batch(partitions: i32) -> f64 {
         &mut Simulation::new(6),
         &config,
         move |started| async move {
-            let logs = Vec::from_iter((0..partitions).map(|index| started.log(index)));
+            let log_config = LogConfig {
+                retention_ms: -1,
+                flush_bytes,
+                ..LogConfig::default()
+            };
+            let open = |index| started.log_with(index, log_config.clone());
+            let logs = Vec::from_iter((0..partitions).map(open));
             let batch = one(128 << 10, 0);
             let before = io_stats();
             for log in logs.iter().cycle().take(BATCHES) {
@@ -291,8 +296,11 @@ fn flushes_per_large_batch(partitions: i32) -> f64 {
 
 #[test]
 fn large_write_cached_batches_share_device_flushes() {
-    for partitions in [1, 12, 40] {
-        let flushes = flushes_per_large_batch(partitions);
+    // With few partitions, the default `flush.bytes` itself asks for more fsyncs.
+    let default_bytes = LogConfig::default().flush_bytes;
+    for (partitions, flush_bytes) in [(1, 16 << 20), (12, 16 << 20), (40, default_bytes)] {
+        let flushes = flushes_per_large_batch(partitions, flush_bytes);
+        println!("{flushes} flushes per batch with {partitions} partitions");
         assert!(flushes < 0.1, "{flushes} with {partitions} partitions");
     }
 }
@@ -309,7 +317,7 @@ fn large_batches_with_acks_1_wait_for_no_fsync() {
         let batch = one(128 << 10, 0);
         for number in 0..300 {
             let start = now();
-            let appended = append(&log, batch.clone(), Durability::Durable).unwrap();
+            let appended = append(&log, batch.clone(), Durability::EarlyAck).unwrap();
             log.wait_written(appended.end_offset()).await.unwrap();
             assert_eq!(now(), start, "batch {number} has waited");
 
