@@ -129,6 +129,7 @@ fn more_seeds_from_environment() {
     let (from, to) = range.split_once("..").unwrap();
     for seed in from.parse::<u64>().unwrap()..to.parse::<u64>().unwrap() {
         history(seed);
+        crate::rounds::history(seed);
     }
 }
 
