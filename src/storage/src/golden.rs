@@ -1,6 +1,6 @@
-//! Tests that pin the bytes of the file formats. Existing data directories must stay readable, so a
-//! format change needs a feature level (see `file_header.rs`) and a new line in `golden.txt`, not
-//! an edit of an existing line.
+//! Tests that pin the bytes of the file formats. From 0.1.0 on, existing data directories must stay
+//! readable, so a format change needs a feature level (see `file_header.rs`) and a new line in
+//! `golden.txt`, not an edit of an existing line.
 
 use std::fmt::Write as _;
 

@@ -66,9 +66,9 @@ pub(super) struct FlushState {
     /// The appends that are not yet durable, one item per WAL batch.
     pending: RefCell<VecDeque<PendingAppends>>,
     /// Write-cached bytes appended since an fsync was last requested or completed.
-    cached_bytes: Cell<u64>,
+    cached_bytes: Cell<u32>,
     /// The size of the last append through the WAL if it was write-cached, and otherwise 0.
-    last_cached_len: Cell<u64>,
+    last_cached_len: Cell<u32>,
     unflushed_bytes: Cell<u64>,
 }
 
@@ -93,7 +93,7 @@ impl FlushState {
     #[inline]
     pub(super) fn is_segment_flush_due(&self, config: &StorageConfig) -> bool {
         let bytes_min = config.segment_flush_bytes;
-        let cached_bytes_min = CACHED_BATCHES_PER_FLUSH * self.last_cached_len.get();
+        let cached_bytes_min = CACHED_BATCHES_PER_FLUSH * u64::from(self.last_cached_len.get());
         let unflushed = self.unflushed_bytes();
         unflushed >= bytes_min
             && unflushed >= cached_bytes_min.min(FLUSH_BYTES_FACTOR_MAX * bytes_min)
@@ -129,10 +129,12 @@ impl FlushState {
     /// `flush.ms`, or zero once `flush.bytes` is reached.
     #[inline]
     pub(super) fn add_cached(&self, len: u64, config: &LogConfig) -> Duration {
+        let len = u32::try_from(len).expect("a batch has at most 1 GiB");
         self.last_cached_len.set(len);
 
-        let unsynced = self.cached_bytes.get() + len;
-        if unsynced >= config.flush_bytes || config.flush_ms == 0 {
+        let unsynced = self.cached_bytes.get().saturating_add(len);
+        let is_at_limit = u64::from(unsynced) >= config.flush_bytes || unsynced == u32::MAX;
+        if is_at_limit || config.flush_ms == 0 {
             self.cached_bytes.set(0);
             return Duration::ZERO;
         }
