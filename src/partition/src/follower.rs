@@ -42,7 +42,10 @@ impl Partition {
     /// appended. Storage can then write a large run of small batches directly to the segment,
     /// instead of to the write-ahead log first.
     pub fn expect_appends(&self, bytes: usize) {
-        self.log().expect_appends(bytes);
+        // Write-cached batches go through the write-ahead log anyway, and share its fsyncs.
+        if !self.write_caching() || tailwater_shards::is_wal_bandwidth_scarce() {
+            self.log().expect_appends(bytes);
+        }
     }
 
     /// Appends a batch of the leader unchanged. `producer_expiration_ms` is

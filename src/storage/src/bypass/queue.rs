@@ -30,7 +30,6 @@ use tailwater_shards::{Instant, timeout};
 
 use crate::error::StorageError;
 use crate::log::Durability;
-use crate::segment::spares::ReusedFile;
 use crate::wal::write_queue::{BatchStamp, LogSpan, Mark};
 use crate::wal::{WalSeq, WalWait};
 
@@ -164,9 +163,6 @@ pub(crate) struct BypassQueue {
     rounds: RefCell<VecDeque<Round>>,
     /// When the last round was started.
     last_started_at: Cell<Option<Instant>>,
-    /// The active segment and the size of its file, if that is a [reused
-    /// file](crate::segment::spares).
-    pub(crate) reused_file: Cell<Option<ReusedFile>>,
     /// Whether the last round was large enough to be written directly. The log then also sends its
     /// medium-sized batches here, while the disk is short of bandwidth.
     pub(crate) was_last_round_large: Cell<bool>,
@@ -298,6 +294,12 @@ impl BypassQueue {
             .set(Some(self.first_offset().unwrap_or(log_end)));
         self.blocked_on.take();
         self.changed.notify_all();
+
+        // The unsynced rounds stay, so that their entries never advance the log's offsets.
+        let mut rounds = self.rounds.borrow_mut();
+        for round in rounds.iter_mut().filter(|round| round.is_unsynced()) {
+            round.records = Bytes::new();
+        }
         self.items.take()
     }
 

@@ -57,6 +57,7 @@ pub(super) async fn write_rounds(writer: &Writer, base: i64) -> Result<(), Stora
     let _permit = shared.bypass.writes.acquire(1).await;
     let name = log.unflushed_segment(base).name;
     let mut lock = shared.segment_locks.lock(log, name).await;
+    let lock_waits = shared.segment_locks.waits();
     if !writer.can_continue() {
         return Ok(());
     }
@@ -70,7 +71,7 @@ pub(super) async fn write_rounds(writer: &Writer, base: i64) -> Result<(), Stora
         segment: lock.open(shared, log, durable_len).await?,
         position: durable_len,
         last_sync: None,
-        lock_waits: shared.segment_locks.waits(),
+        lock_waits,
     };
 
     // Keep the lock until the last fsync has completed, also after an error.
@@ -141,7 +142,7 @@ struct SegmentWriter<'a> {
     position: u64,
     /// The task that fsyncs the last round. It ends after the tasks of earlier rounds.
     last_sync: Option<Task<()>>,
-    /// The shard's count of waits for segment locks when the file was opened.
+    /// The shard's count of waits for segment locks when this lock was taken.
     lock_waits: u64,
 }
 
@@ -258,7 +259,7 @@ impl SegmentWriter<'_> {
         sync(&self.segment).await?;
 
         if self.writer.can_continue() {
-            let segment_sync = self.start(round, &assembled, SegmentWrite::default());
+            let segment_sync = self.start(round, &assembled, SegmentWrite::ALREADY_SYNCED);
             log.record_round_written(&queue.note_segment_written());
             complete_round(self.writer, &segment_sync, durable_end);
         }

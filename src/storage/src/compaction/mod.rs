@@ -48,8 +48,8 @@ use crate::checkpoint::checkpointer::{CheckpointKind, checkpoint};
 use crate::error::{Corrupt, ReadError, StorageError};
 use crate::ids::{Timeline, TopicPartition};
 use crate::log::{Log, ObsoleteSegment};
-use crate::segment::SegmentName;
 use crate::segment::writer::remove_segment;
+use crate::segment::{ROUND_COPY_SUFFIX, SegmentName};
 use crate::storage::StorageShard;
 
 /// Bytes of records processed between yields: a fraction of a millisecond with any codec.
@@ -350,6 +350,10 @@ async fn sweep(shared: &StorageShard, log: &Log) -> Result<(), CleanerError> {
     }
 
     for entry in entries {
+        // Only an interrupted recovery leaves such a file, and a later one has completed.
+        if entry.name.ends_with(ROUND_COPY_SUFFIX) {
+            drop(dir::remove_file(&directory.join(&entry.name)).await);
+        }
         let Some(name) = SegmentName::parse(&entry.name) else {
             continue;
         };

@@ -35,7 +35,6 @@ use crate::bypass::queue::{
     BypassQueue, HandOver, Queued, QueuedBatch, Released, Round, WriteStage,
 };
 use crate::error::{Corrupt, ReadError, StorageError};
-use crate::segment::spares::ReusedFile;
 use crate::segment::{SegmentName, log_path};
 use crate::storage::StorageShard;
 use crate::wal::external::ExternalBody;
@@ -300,19 +299,6 @@ impl Log {
     /// Returns when the bypass last began to write to one of the log's segments.
     pub(crate) fn last_bypassed_at(&self) -> Option<Instant> {
         self.inner.bypass.get()?.last_started_at()
-    }
-
-    /// Returns the size of the segment's file if this process has made it from a [spare
-    /// file](crate::segment::spares).
-    pub(crate) fn reused_file_size(&self, name: SegmentName) -> Option<u64> {
-        let reused = self.inner.bypass.get()?.reused_file.get()?;
-        (reused.name == name).then_some(reused.size)
-    }
-
-    /// Records that the bypass has made a segment's file from a spare file.
-    pub(crate) fn record_reused_file(&self, reused: ReusedFile) {
-        let queue = self.inner.bypass.get().expect("the bypass has a queue");
-        queue.reused_file.set(Some(reused));
     }
 
     /// Reads the body of an external extent's entry from the WAL, and checks that it decodes.

@@ -98,8 +98,8 @@ pub(crate) async fn inspect(
         replay.discard(|tp| !is_live_partition(topics, tp));
     }
     for partition in replay.partitions.values_mut() {
-        // Leave out the large appends in flight. Damage to them is not corruption.
-        partition.take_rounds_to_check();
+        // Leave out the other large appends, which were in flight. They may be torn.
+        partition.add_proven_rounds();
     }
     let now_ms = wall_clock_ms();
     let partitions = std::mem::take(&mut replay.partitions);

@@ -291,7 +291,8 @@ impl ScanSink for Replay {
                 partition.last_writer = partition.last_writer.max(self.wal);
 
                 // A seal confirms all entries that it does not cancel.
-                if header.kind == EntryKind::Unconfirmed && self.cancelled.is_none() {
+                let is_sealed = self.cancelled.is_some();
+                if header.kind == EntryKind::Unconfirmed && !is_sealed {
                     self.hold_unconfirmed(header, body, BodyLocation { file, ..location });
                 } else {
                     partition.add(header, body, file, position);

@@ -34,15 +34,12 @@ use crate::config::StorageConfig;
 use crate::error::StorageError;
 use crate::ids::{Generation, TopicPartition};
 use crate::read_retry::ReadRetry;
-use crate::segment::log_path;
 use crate::segment::writer::{lock, truncate_to_durable_len, write_small};
+use crate::segment::{ROUND_COPY_SUFFIX, log_path};
 use crate::wal::file::usize_of;
 
 /// The number of logs that are checked or rewritten at the same time.
 const CONCURRENT_LOGS_MAX: usize = 8;
-
-/// The end of the name of a round's copy.
-const COPY_SUFFIX: &str = ".round";
 
 /// The results of checking one log's unconfirmed rounds.
 pub(super) struct CheckedLog {
@@ -60,7 +57,7 @@ pub(super) async fn check(
     replay: &mut Replay,
 ) -> Result<Vec<CheckedLog>, StorageError> {
     let logs = replay.partitions.iter_mut().filter_map(|(tp, partition)| {
-        let rounds = partition.take_rounds_to_check();
+        let rounds = partition.add_proven_rounds();
         (!rounds.is_empty()).then(|| check_log(config, *tp, partition, rounds))
     });
     let checks = stream::iter(logs).buffered(CONCURRENT_LOGS_MAX);
@@ -150,7 +147,7 @@ async fn list_copies(path: &Path) -> Result<Vec<PathBuf>, StorageError> {
     let entries = entries.map_err(StorageError::io("cannot list", directory))?;
     let copies = entries
         .iter()
-        .filter(|entry| entry.name.ends_with(COPY_SUFFIX));
+        .filter(|entry| entry.name.ends_with(ROUND_COPY_SUFFIX));
     Ok(copies.map(|entry| directory.join(&entry.name)).collect())
 }
 
@@ -204,10 +201,12 @@ async fn rewrite_log(
         let position = round.bytes.start;
         let blocks = load(&path, round).await?;
         if !mutant::is_injected(Mutant::RoundRewrittenWithoutCopy) {
-            let name = format!("{}-{position}{COPY_SUFFIX}", generation.0);
+            let name = format!("{}-{position}{ROUND_COPY_SUFFIX}", generation.0);
             let copy = path.with_file_name(name);
-            let written = write_small(&copy, &blocks, IoClass::Maintenance).await;
-            written.map_err(StorageError::io("cannot write", &copy))?;
+            if let Err(error) = write_small(&copy, &blocks, IoClass::Maintenance).await {
+                drop(dir::remove_file(&copy).await);
+                return Err(StorageError::io("cannot write", &copy)(error));
+            }
         }
         writes.push((position, blocks));
     }

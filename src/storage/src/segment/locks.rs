@@ -57,10 +57,11 @@ impl OpenSegment {
         size: Option<u64>,
     ) -> Result<Self, StorageError> {
         let path = log_path(&shared.config.data_dir, log.topic_partition(), name);
-        if durable_len == 0 && size.or(log.reused_file_size(name)).is_none() {
-            shared.spare_files.reuse(shared, log, name, &path).await?;
+        let spare_files = &shared.spare_files;
+        let mut size = size.or(spare_files.reused_size(log, name));
+        if durable_len == 0 && size.is_none() {
+            size = spare_files.reuse(shared, log, name, &path).await?;
         }
-        let size = size.or(log.reused_file_size(name));
 
         let file = match writer::open(shared, &path, durable_len == 0).await {
             Err(error) if durable_len > 0 && error.is_not_found() => {

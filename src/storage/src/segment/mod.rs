@@ -17,6 +17,10 @@ use std::rc::Rc;
 use self::index::MemIndex;
 use crate::ids::{Timeline, TopicPartition};
 
+/// The end of the name of a file in which recovery keeps a copy of a segment's last blocks, while
+/// it writes them again.
+pub(crate) const ROUND_COPY_SUFFIX: &str = ".round";
+
 /// Identifies a segment file within a partition. Each compaction gives its output a new version, so
 /// a file is never rewritten while it is being read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -14,15 +14,18 @@
 //! its checksum.
 //!
 //! A spare returns only to its own log, and is deleted after a minute, when the disk gets short of
-//! space, or at the next startup.
+//! space, or at the next startup. The unused part of a reused file is cut off when the disk gets
+//! short of space, or when its log has not used the bypass for a minute.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
 use tailwater_shards::{Instant, dir, now, spawn};
 
+use super::writer::shrink_segment;
 use super::{Segment, SegmentName, log_path};
 use crate::config::BLOCK;
 use crate::deletion::remove_large_file;
@@ -47,10 +50,10 @@ const DISK_BUDGET_DIVISOR: u64 = 8;
 
 /// A segment whose file was a spare.
 #[derive(Clone, Copy)]
-pub(crate) struct ReusedFile {
-    pub(crate) name: SegmentName,
+struct ReusedFile {
+    name: SegmentName,
     /// The file is at least this long, and that length is durable.
-    pub(crate) size: u64,
+    size: u64,
 }
 
 struct Spare {
@@ -66,6 +69,8 @@ struct Spare {
 pub(crate) struct SpareFiles {
     /// Oldest first.
     spares: RefCell<Vec<Spare>>,
+    /// The last segment that each log has made from a spare, while it may have unused space.
+    reused: RefCell<BTreeMap<TopicPartition, ReusedFile>>,
     /// The number of files that were ever kept, which makes their names unique.
     kept: Cell<u64>,
 }
@@ -85,13 +90,10 @@ impl SpareFiles {
             && Rc::strong_count(&segment.lease) == 1
             && segment.timeline == log.timeline()
             && segment.version == 0;
-        let is_busy = log
-            .last_bypassed_at()
-            .is_some_and(|bypassed_at| now() - bypassed_at < SPARE_LIFETIME);
         let has_room = self.spares.borrow().len() < SPARES_MAX
             && self.is_affordable(shared, segment.len)
             && shared.config.in_memory_bytes.is_none();
-        if !is_reusable || !is_busy || !has_room {
+        if !is_reusable || !is_busy(log) || !has_room {
             return;
         }
 
@@ -110,39 +112,48 @@ impl SpareFiles {
         }
     }
 
-    /// Moves one of the log's spares to `path`, the file of its new segment `name`. Does nothing if
-    /// there is none. The caller must fsync the directory of `path` before it writes the file.
+    /// Moves one of the log's spares to `path`, the file of its new segment `name`. Returns the
+    /// file's size, or `None` if there is no spare. The caller must fsync the directory of `path`
+    /// before it writes the file.
     pub(crate) async fn reuse(
         &self,
         shared: &StorageShard,
         log: &Log,
         name: SegmentName,
         path: &Path,
-    ) -> Result<(), StorageError> {
+    ) -> Result<Option<u64>, StorageError> {
         let tp = log.topic_partition();
         let is_own = |spare: &mut Spare| spare.tp == tp;
         let Some(spare) = self.spares.borrow_mut().extract_if(.., is_own).next() else {
-            return Ok(());
+            return Ok(None);
         };
         if dir::rename(&spare.path, path).await.is_err() {
             delete(vec![spare]);
-            return Ok(());
+            return Ok(None);
         }
 
         // The next startup must not find the file under its old name, which it would delete.
         let directory = directory_of(shared);
         let synced = dir::sync(&directory).await;
         synced.map_err(StorageError::unsynced(&directory))?;
-        log.record_reused_file(ReusedFile {
-            name,
-            size: spare.size,
-        });
-        Ok(())
+
+        let size = spare.size;
+        self.reused
+            .borrow_mut()
+            .insert(tp, ReusedFile { name, size });
+        Ok(Some(size))
     }
 
-    /// Deletes the spares that are too old or whose log is gone, or all if the disk is short of
+    /// Returns the size of a segment's file, if it was a spare and still has that size. After a
+    /// truncation or a move between shards, which change the log's timeline, that is unknown.
+    pub(crate) fn reused_size(&self, log: &Log, name: SegmentName) -> Option<u64> {
+        let reused = *self.reused.borrow().get(&log.topic_partition())?;
+        (reused.name == name && name.timeline == log.timeline()).then_some(reused.size)
+    }
+
+    /// Frees the space that is unlikely to be used soon, or all of it if the disk is short of
     /// space.
-    pub(crate) fn expire(&self, shared: &StorageShard) {
+    pub(crate) fn expire(&self, shared: &Rc<StorageShard>) {
         let is_affordable = self.is_affordable(shared, 0);
         let logs = shared.logs.borrow();
         let is_expired = |spare: &mut Spare| {
@@ -150,12 +161,24 @@ impl SpareFiles {
                 || now() - spare.kept_at >= SPARE_LIFETIME
                 || !logs.contains_key(&spare.tp)
         };
-        delete(
-            self.spares
-                .borrow_mut()
-                .extract_if(.., is_expired)
-                .collect(),
-        );
+        let expired = self
+            .spares
+            .borrow_mut()
+            .extract_if(.., is_expired)
+            .collect();
+        delete(expired);
+
+        self.reused.borrow_mut().retain(|tp, reused| {
+            let Some(log) = logs.get(tp) else {
+                return false;
+            };
+            if is_busy(log) && self.is_affordable(shared, reused.size) {
+                return true;
+            }
+            let cutting = cut_unused_space(Rc::clone(shared), log.clone(), reused.name);
+            spawn("remove-spares", cutting).detach();
+            false
+        });
     }
 
     /// Deletes all spares, at shutdown.
@@ -163,6 +186,25 @@ impl SpareFiles {
         for spare in self.spares.take() {
             drop(dir::remove_file(&spare.path).await);
         }
+    }
+}
+
+/// Returns whether a log has recently written to a segment through the bypass.
+fn is_busy(log: &Log) -> bool {
+    let is_recent = |bypassed_at| now() - bypassed_at < SPARE_LIFETIME;
+    log.last_bypassed_at().is_some_and(is_recent)
+}
+
+/// Cuts a reused file to the durable length of its segment.
+async fn cut_unused_space(shared: Rc<StorageShard>, log: Log, name: SegmentName) {
+    let mut lock = shared.segment_locks.lock(&log, name).await;
+    lock.close_idle_file().await;
+
+    // A move cuts the file itself. During a truncation, recovery may still need the removed bytes.
+    let is_changing = log.is_moving() || log.is_truncating();
+    if log.is_available() && !is_changing && log.has_segment(name) {
+        let durable_len = log.unflushed_segment(name.base).durable_len;
+        shrink_segment(&shared, &log, name, durable_len).await;
     }
 }
 

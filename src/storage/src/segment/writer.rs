@@ -127,7 +127,7 @@ pub(crate) async fn write_range(
     path: &Path,
 ) -> Result<bool, StorageError> {
     // A reused file keeps its size, so that the write allocates nothing.
-    if log.reused_file_size(range.name).is_none() {
+    if shared.spare_files.reused_size(log, range.name).is_none() {
         truncate_to_durable_len(file, path, range.from).await?;
         if !range.completes {
             preallocate_if_due(shared, range, file).await;

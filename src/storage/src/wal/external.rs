@@ -61,8 +61,7 @@ pub(crate) struct BatchDescription {
 }
 
 /// What recovery needs to check the segment write of an [unconfirmed](super::unconfirmed) entry.
-/// It is all zeros if the segment was fsynced before the entry was queued.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentWrite {
     /// The timeline in the name of the segment's file.
     pub(crate) segment_timeline: Timeline,
@@ -72,6 +71,17 @@ pub(crate) struct SegmentWrite {
     pub(crate) crc: u32,
     /// The log's earlier segment writes below this offset were already fsynced.
     pub(crate) synced_end: i64,
+}
+
+impl SegmentWrite {
+    /// The placeholder in an entry that is queued after its segment's fsync, and so is never
+    /// checked.
+    pub(crate) const ALREADY_SYNCED: Self = Self {
+        segment_timeline: Timeline::FIRST,
+        position: 0,
+        crc: 0,
+        synced_end: 0,
+    };
 }
 
 /// Returns the segment position of the block that holds the byte before `end_position`.

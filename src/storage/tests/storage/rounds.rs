@@ -266,6 +266,21 @@ fn spare_files_are_deleted_after_a_minute_a_crash_or_when_the_disk_fills() {
     });
 }
 
+#[test]
+fn reused_file_of_a_quiet_log_is_cut_to_its_records() {
+    let mut sim = Simulation::new(12);
+    solo(&mut sim, &small(), |started| async move {
+        let log = rolling_log(&started);
+        make_spares(&started, &log).await;
+        fill(&started, &log, 3, LARGE).await;
+        sleep(62 * SECOND).await;
+    });
+
+    let path = PathBuf::from(format!("{DATA}/{TOPIC}/0/{:020}.log", 12));
+    assert!(sim.read_file(&path).unwrap().len() <= LARGE);
+    assert_verifies(&mut sim);
+}
+
 /// The checksums of a log's batches that must survive every crash, from offset 9 on.
 type Promised = Rc<RefCell<Vec<u32>>>;
 

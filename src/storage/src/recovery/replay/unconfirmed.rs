@@ -103,7 +103,7 @@ impl Partition {
 
     /// Adds the unconfirmed rounds that the log's other entries prove to be durable. Returns the
     /// remaining ones, in offset order.
-    pub(crate) fn take_rounds_to_check(&mut self) -> Vec<UnconfirmedRound> {
+    pub(crate) fn add_proven_rounds(&mut self) -> Vec<UnconfirmedRound> {
         let mut rounds = std::mem::take(&mut self.unconfirmed);
         let Some(last) = rounds.last() else {
             return rounds;
