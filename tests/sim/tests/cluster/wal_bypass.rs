@@ -46,14 +46,16 @@ fn large_append_waits_for_one_write_and_one_fsync_in_all() {
 #[test]
 pub(crate) fn followers_ahead_of_the_leaders_segment_commit_nothing() {
     let mut cluster = start();
+
+    // After a longer stall, A would hand its leadership to a follower.
     let segment_syncs = Matching::kind(IoKind::Sync).on(".log");
-    cluster.machine(A).faults().slow(segment_syncs, 1, ms(3000));
+    cluster.machine(A).faults().slow(segment_syncs, 1, ms(400));
     let produce = cluster.send(A, -1, &large_value());
     for node in [B, C] {
         cluster.wait_for_view(node, "the copy", |replica| replica.log_end == 2);
     }
 
-    cluster.require_for(ms(1000), "A waits for its segment", |cluster| {
+    cluster.require_for(ms(200), "A waits for its segment", |cluster| {
         [A, B, C].map(|node| cluster.view(node).high_watermark) == [1; 3]
     });
     assert_eq!(cluster.join(&produce), Ok(1));
