@@ -5,6 +5,8 @@ use tailwater_sim::{Features, Options, Stats, TieringStats, run};
 
 const STANDALONE_HISTORIES: u64 = 12;
 const CLUSTER_HISTORIES: u64 = 2;
+/// A history may draw no fault of the bucket, so more are run until some have.
+const CLUSTER_HISTORIES_MAX: u64 = 8;
 
 fn tiered(seed: u64) -> Features {
     Features {
@@ -54,7 +56,10 @@ fn all_properties_hold_in_encrypted_standalone_histories() {
 #[test]
 fn all_properties_hold_in_tiered_cluster_histories() {
     let mut sum = TieringStats::default();
-    for seed in 0..CLUSTER_HISTORIES {
+    for seed in 0..CLUSTER_HISTORIES_MAX {
+        if seed >= CLUSTER_HISTORIES && sum.failed_requests >= CLUSTER_HISTORIES {
+            break;
+        }
         let stats = run_history(seed, tiered(seed), None);
         sum += stats
             .unwrap_or_else(|report| panic!("{:?}: {report}", tiered(seed)))
