@@ -272,10 +272,12 @@ mod tests {
             let stream = listener.accept().await.unwrap().into_stream().unwrap();
             let transport = Transport::new(stream, None);
 
-            let mut reply = Reply::default();
-            reply.response = Encoded {
-                total_bytes: 1 << 20,
-                pieces: [Bytes::from(vec![0; 1 << 20])].into_iter().collect(),
+            let mut reply = Reply {
+                response: Encoded {
+                    total_bytes: 1 << 20,
+                    pieces: [Bytes::from(vec![0; 1 << 20])].into_iter().collect(),
+                },
+                ..Reply::default()
             };
             let usage = Rc::default();
             let mut unsent = None;
