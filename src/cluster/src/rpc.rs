@@ -32,9 +32,9 @@ use crate::{PeerConnection, PeerError, StorageSettings};
 
 /// The format version of every payload. A node identifies each peer before it sends anything else,
 /// so this check also keeps incompatible nodes from replicating.
-const FORMAT_VERSION: u8 = 4;
+const FORMAT_VERSION: u8 = 5;
 /// The versions that the development builds before 0.1.0 sent.
-const PRERELEASE_VERSIONS: [u8; 3] = [1, 2, 3];
+const PRERELEASE_VERSIONS: [u8; 4] = [1, 2, 3, 4];
 /// The bytes before the header: the format version, and the header's length as a little-endian
 /// `u32`.
 const PREFIX_BYTES: usize = 5;
@@ -384,7 +384,7 @@ mod tests {
         let newer = [&[FORMAT_VERSION + 1], &payload[1..]].concat();
         assert_eq!(
             parse(&newer).unwrap_err().to_string(),
-            "unsupported message format 5; use a newer version of Tailwater"
+            "unsupported message format 6; use a newer version of Tailwater"
         );
     }
 
