@@ -14,6 +14,7 @@ use uuid::Uuid;
 
 use super::previous::{merge_checkpoints, scan_all};
 use super::replay::Replay;
+use super::rounds::{self, RoundFiles};
 use super::{
     MetadataReplay, RecoveredLog, RecoveryReport, RecoveryTopicInfo, dir_lock, is_live_partition,
     open,
@@ -97,10 +98,7 @@ pub(crate) async fn inspect(
     if let Some(topics) = &topics {
         replay.discard(|tp| !is_live_partition(topics, tp));
     }
-    for partition in replay.partitions.values_mut() {
-        // Leave out the other large appends, which were in flight. They may be torn.
-        partition.add_proven_rounds();
-    }
+    Box::pin(rounds::check(config, &mut replay, RoundFiles::Segment)).await?;
     let now_ms = wall_clock_ms();
     let partitions = std::mem::take(&mut replay.partitions);
     let logs = partitions

@@ -84,7 +84,7 @@ pub(crate) use self::handoff::{OldFileInfo, StartupCoordination};
 pub(crate) use self::inspect::{KnownTopics, inspect};
 use self::previous::PreviousState;
 use self::replay::{MetadataEntries, Partition, Replay};
-use self::rounds::CheckedLog;
+use self::rounds::{CheckedLog, RoundFiles};
 use crate::config::StorageConfig;
 use crate::dir_meta::{DataDirMeta, LOCK_NAME, Mode};
 use crate::encryption::Keyring;
@@ -390,7 +390,7 @@ async fn select_logs(
     // A cluster node keeps every log, because only the controller knows which ones are still
     // assigned to it.
     let Some(known_topics) = known_topics else {
-        let rounds = Box::pin(rounds::check(config, replay)).await?;
+        let rounds = Box::pin(rounds::check(config, replay, RoundFiles::SegmentOrCopy)).await?;
         let mut logs = assemble(replay, report);
         missing_segments::take_offline(config, checkpoints, &mut logs, report).await?;
         return Ok(Selected {
@@ -413,7 +413,7 @@ async fn select_logs(
     }
     let discarded = replay.discard(|tp| !is_live_partition(&topics, tp));
 
-    let rounds = Box::pin(rounds::check(config, replay)).await?;
+    let rounds = Box::pin(rounds::check(config, replay, RoundFiles::SegmentOrCopy)).await?;
     let logs = assemble(replay, report);
     let unattributed_corruption = if report.unknown_losses {
         report.corruption.as_slice()

@@ -41,6 +41,15 @@ use crate::wal::file::usize_of;
 /// The number of logs that are checked or rewritten at the same time.
 const CONCURRENT_LOGS_MAX: usize = 8;
 
+/// The files in which a round counts as complete.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RoundFiles {
+    /// Only its segment, for a caller that reads the segments without calling [`rewrite`].
+    Segment,
+    /// Also the copies that interrupted recoveries have made.
+    SegmentOrCopy,
+}
+
 /// The results of checking one log's unconfirmed rounds.
 pub(super) struct CheckedLog {
     tp: TopicPartition,
@@ -55,10 +64,11 @@ pub(super) struct CheckedLog {
 pub(super) async fn check(
     config: &StorageConfig,
     replay: &mut Replay,
+    files: RoundFiles,
 ) -> Result<Vec<CheckedLog>, StorageError> {
     let logs = replay.partitions.iter_mut().filter_map(|(tp, partition)| {
         let rounds = partition.add_proven_rounds();
-        (!rounds.is_empty()).then(|| check_log(config, *tp, partition, rounds))
+        (!rounds.is_empty()).then(|| check_log(config, *tp, partition, rounds, files))
     });
     let checks = stream::iter(logs).buffered(CONCURRENT_LOGS_MAX);
     checks.try_collect().await
@@ -69,6 +79,7 @@ async fn check_log(
     tp: TopicPartition,
     partition: &mut Partition,
     rounds: Vec<UnconfirmedRound>,
+    files: RoundFiles,
 ) -> Result<CheckedLog, StorageError> {
     let mut checked = CheckedLog {
         tp,
@@ -82,7 +93,11 @@ async fn check_log(
         }
 
         let path = log_path(&config.data_dir, tp, round.segment);
-        match find_blocks(&path, &round).await {
+        let found = match files {
+            RoundFiles::Segment => read_blocks(&path, round.bytes.start, &round).await,
+            RoundFiles::SegmentOrCopy => find_blocks(&path, &round).await,
+        };
+        match found {
             Ok(Some(_)) => {
                 partition.add_round(&round);
                 checked.complete.push(round);
