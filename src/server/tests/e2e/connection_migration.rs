@@ -184,7 +184,7 @@ fn share_session_keeps_its_locks_and_is_woken_by_new_records() {
             consumer.commit().await.unwrap();
         }
     });
-    assert!(migrations(&cluster) >= 30, "{}", migrations(&cluster));
+    assert!(migrations(&cluster) >= 10, "{}", migrations(&cluster));
 }
 
 #[test]

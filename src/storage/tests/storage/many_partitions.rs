@@ -95,7 +95,9 @@ fn request_for_many_partitions_costs_about_one_sync() {
             let syncs = |class| after.class(class).syncs - before.class(class).syncs;
             let wal = syncs(IoClass::Wal);
             let segments = syncs(IoClass::SegmentFlush);
-            assert!(wal <= REQUESTS + REQUESTS / 10, "{wal} WAL syncs");
+
+            // Relocations add a few WAL syncs. Their number depends on the disk's timing.
+            assert!(wal <= REQUESTS + REQUESTS / 5, "{wal} WAL syncs");
             // Every log is flushed about three times. A few that are out of step with the others
             // are synced separately.
             assert!((1..100).contains(&segments), "{segments} segment syncs");

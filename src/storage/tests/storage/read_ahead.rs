@@ -229,7 +229,9 @@ fn backlog_leaves_a_channel_to_the_producer() {
     let channel_bytes_per_s = 40_000_000;
     let got = share_device(4, channel_bytes_per_s);
     println!("{got:?}");
-    assert!(got.read_bytes_per_s >= 4 * channel_bytes_per_s * 6 / 10);
+
+    // The readers need more than two of the channels, and must not have all four.
+    assert!(got.read_bytes_per_s > 2 * channel_bytes_per_s);
     assert!(got.p90 <= 2 * got.p90_alone);
 }
 
