@@ -274,13 +274,18 @@ impl IoDevice {
         }
     }
 
+    /// Returns whether any operation has been too fast for a network volume.
+    fn is_local(&self) -> bool {
+        let baselines = [&self.reads, &self.writes, &self.durable_writes];
+        let is_fast = |baseline: &Baseline| baseline.0.load(Relaxed) < NETWORK_LATENCY_NANOS_MIN;
+        baselines.into_iter().any(is_fast)
+    }
+
     /// Records a queued operation that ended at `now` (in nanoseconds). If it shows a standing
     /// queue in a network volume, lets the estimator react without waiting for the window's end.
     #[cold]
     fn record_queued(&self, now: u64, latency_nanos: u64) {
-        let baselines = [&self.reads, &self.writes, &self.durable_writes];
-        let is_local = |baseline: &Baseline| baseline.0.load(Relaxed) < NETWORK_LATENCY_NANOS_MIN;
-        if baselines.into_iter().any(is_local) {
+        if self.is_local() {
             return;
         }
         let Some(rates) = self.queue_detector.record_queued(now) else {
@@ -356,6 +361,7 @@ impl IoDevice {
             is_throttled,
             mean_latency: Duration::from_nanos(latency_nanos / samples.max(1)),
             is_saturated: is_busy && 100 * queued >= SATURATED_QUEUED_PERCENT_MIN * samples,
+            is_local_device: self.is_local(),
         }
     }
 

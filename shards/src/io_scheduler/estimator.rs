@@ -70,11 +70,14 @@ const SPREAD_PER_WINDOW: f64 = 0.015;
 /// The maximum number of consecutive saturated windows that are compared.
 const SAMPLES_MAX: usize = 10;
 
-/// The minimum number of windows that give a first limit, or raise a known limit.
+/// The minimum number of windows that give a network volume its first limit, or raise a known
+/// limit.
 const STEADY_WINDOWS_MIN: usize = 2;
 
-/// The minimum number of windows that lower a known limit.
-const LOWERING_WINDOWS_MIN: usize = 5;
+/// The minimum number of windows that give an unlikely limit: one that is lower than the known
+/// limit, or the first of a local device. There, two slow windows at the same rate more likely mean
+/// that the shard was short of CPU time.
+const UNLIKELY_LIMIT_WINDOWS_MIN: usize = 5;
 
 /// The minimum number of windows that give a limit although their rates are uneven.
 const UNEVEN_WINDOWS_MIN: usize = 8;
@@ -151,6 +154,8 @@ pub(super) struct Window {
     /// Whether the device had a standing queue.
     pub(super) is_saturated: bool,
     pub(super) mean_latency: Duration,
+    /// Whether the device is too fast to be a network volume.
+    pub(super) is_local_device: bool,
 }
 
 /// The estimated limit of one resource.
@@ -285,6 +290,8 @@ impl Estimator {
     ///
     /// So short a measurement could also come from a slow episode. It is therefore ignored unless
     /// the device was about as fast as it has ever been, and it lowers a known limit only slightly.
+    /// An estimate that the device has never sustained does not count as known, because the short
+    /// measurement that it came from may have included burst credit.
     pub(super) fn observe_standing_queue(
         &mut self,
         mut rates: PerResource<f64>,
@@ -305,15 +312,20 @@ impl Estimator {
         }
 
         // A queue forms when the load rises. If the rate is the usual one, the device has slowed
-        // down instead, unless a limit is being probed or has been confirmed.
-        let is_expected = |known: Estimate| known.is_probing || known.hold_windows > 0;
+        // down instead, unless a limit is being probed, has been confirmed or was set too high.
+        let sustained_max = (1.0 + STANDING_QUEUE_TOLERANCE) * self.peaks[resource].max(rate);
+        let is_too_high = |estimate: Estimate| estimate.saturated_at[resource] > sustained_max;
+        let is_expected = |estimate: Estimate| {
+            estimate.is_probing || estimate.hold_windows > 0 || is_too_high(estimate)
+        };
         let has_load_risen = rate > (1.0 + TOLERANCE) * self.mean_rates[resource];
         if !has_load_risen && !self.estimates[resource].is_some_and(is_expected) {
             return false;
         }
 
         // A first limit on IOPS needs whole windows, because it is stored for the next startup.
-        let Some(known) = self.estimates[resource] else {
+        let known = self.estimates[resource].filter(|estimate| !is_too_high(*estimate));
+        let Some(known) = known else {
             let is_plausible = resource == IoResource::Bytes
                 && rate >= STANDING_QUEUE_TYPICAL_FRACTION_MIN * TYPICAL.bytes;
             if is_plausible {
@@ -388,10 +400,13 @@ impl Estimator {
                     hold_windows = back_off(known.hold_windows);
                     Some((KNOWN_LIMIT_WEIGHT * known_limit + rate) / (KNOWN_LIMIT_WEIGHT + 1.0))
                 } else if rate < known_limit {
-                    steady_rate(&samples, resource, LOWERING_WINDOWS_MIN)
+                    steady_rate(&samples, resource, UNLIKELY_LIMIT_WINDOWS_MIN)
                 } else {
                     steady_rate(&samples, resource, STEADY_WINDOWS_MIN)
                 }
+            }
+            None if window.is_local_device => {
+                steady_rate(&samples, resource, UNLIKELY_LIMIT_WINDOWS_MIN)
             }
             None => steady_rate(&samples, resource, STEADY_WINDOWS_MIN),
         };
@@ -575,23 +590,63 @@ fn back_off(windows: u32) -> u32 {
 mod tests {
     use super::*;
 
+    /// Returns a saturated window of a network volume, with these operations and MiB per second.
+    fn saturated(operations: u32, mib: u32) -> Window {
+        Window {
+            rates: PerResource {
+                operations: f64::from(operations),
+                bytes: f64::from(mib << 20),
+            },
+            is_throttled: PerResource::default(),
+            is_saturated: true,
+            mean_latency: Duration::from_millis(20),
+            is_local_device: false,
+        }
+    }
+
     /// Feeds the estimator saturated windows with these operations and MiB per second, as measured
     /// on a gp3 volume.
     fn observe(estimator: &mut Estimator, rates: &[(u32, u32)], is_bandwidth_throttled: bool) {
         for (operations, mib) in rates {
+            let mut window = saturated(*operations, *mib);
+            window.is_throttled.bytes = is_bandwidth_throttled;
+            estimator.observe(&window);
+        }
+    }
+
+    #[test]
+    fn local_device_is_limited_only_after_half_a_second_at_a_steady_rate() {
+        // The first rates were measured while three brokers shared one CPU.
+        let short_of_cpu_time = [1_307, 1_190, 1_078, 1_063, 860];
+        let limited = [1_078, 1_063, 1_070, 1_072, 1_067];
+        for (rates, limit) in [(short_of_cpu_time, None), (limited, Some(1_070))] {
+            let mut estimator = Estimator::default();
+            for operations in rates {
+                estimator.observe(&Window {
+                    is_local_device: true,
+                    ..saturated(operations, 40)
+                });
+            }
+            assert_eq!(estimator.limit(IoResource::Operations), limit);
+        }
+    }
+
+    #[test]
+    fn next_standing_queue_corrects_an_estimate_that_included_burst_credit() {
+        let latency = Duration::from_millis(7);
+        let mut estimator = Estimator::default();
+        assert!(estimator.observe_standing_queue(saturated(1_400, 158).rates, latency));
+        for _ in 0..10 {
             estimator.observe(&Window {
-                rates: PerResource {
-                    operations: f64::from(*operations),
-                    bytes: f64::from(mib << 20),
-                },
-                is_throttled: PerResource {
-                    operations: false,
-                    bytes: is_bandwidth_throttled,
-                },
-                is_saturated: true,
-                mean_latency: Duration::from_millis(20),
+                is_saturated: false,
+                ..saturated(2_000, 122)
             });
         }
+
+        // A slow episode changes nothing.
+        assert!(!estimator.observe_standing_queue(saturated(1_400, 80).rates, latency));
+        assert!(estimator.observe_standing_queue(saturated(1_900, 125).rates, latency));
+        assert_eq!(estimator.limit(IoResource::Bytes), Some(125 << 20));
     }
 
     #[test]
