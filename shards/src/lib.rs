@@ -75,8 +75,8 @@ pub use file_encryption::{FileKeys, file_keys, set_file_keys};
 pub use io_scheduler::{
     ClassStats, FULL_SHARE, IoClass, IoDevice, IoDevices, IoLimits, IoResource, IoStats,
     PerResource, ResourceUsage, WriteDemand, WriteStep, configure_devices, io_stats,
-    is_wal_bandwidth_scarce, reserve_wal_write, set_background_share, set_wal_awaited,
-    shards_for_iops,
+    is_wal_bandwidth_scarce, last_io_completion, reserve_wal_write, set_background_share,
+    set_wal_awaited, shards_for_iops,
 };
 pub use latency::{
     BucketCount, Histogram, KINDS_MAX, Latencies, PackedSnapshot, PercentileBucket, STAGES,

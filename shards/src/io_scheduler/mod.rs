@@ -101,6 +101,11 @@ pub fn io_stats() -> IoStats {
     context::with(|context| context.io.stats())
 }
 
+/// Returns when the current shard last completed an operation of `class`, if it ever has.
+pub fn last_io_completion(class: IoClass) -> Option<Instant> {
+    context::with(|context| context.io.last_completions[class.index()].get())
+}
+
 /// Tells the current shard's scheduler the `limits` of the data directory's device. If `wal_dir` is
 /// on another file system, files that are opened there from now on get budgets of their own.
 ///
@@ -207,6 +212,7 @@ pub(crate) struct Admitted<'a> {
     operation: Operation,
     cost: Cost,
     began: Instant,
+    last_completion: &'a Cell<Option<Instant>>,
     /// The guards of stages 2, 4 and 1, in this order. They are held only to be dropped.
     _paced: Option<DutyCycleGuard<'a>>,
     _in_flight: Option<InFlight<'a>>,
@@ -219,7 +225,9 @@ impl Admitted<'_> {
     pub(crate) fn finish(self, is_complete: bool) {
         let DeviceQueue { device, shard, .. } = self.queue;
         if is_complete {
-            device.record_completion(*shard, self.operation, self.cost, self.began, poll_began());
+            let ended = poll_began();
+            self.last_completion.set(Some(ended));
+            device.record_completion(*shard, self.operation, self.cost, self.began, ended);
         }
     }
 }
@@ -247,6 +255,8 @@ pub(crate) struct IoScheduler {
     is_freeing_wal: Cell<bool>,
     /// See [`set_wal_awaited`].
     is_wal_awaited: Cell<bool>,
+    /// When each class last completed an operation.
+    last_completions: [Cell<Option<Instant>>; IoClass::ALL.len()],
     stats: RefCell<IoStats>,
 }
 
@@ -267,6 +277,7 @@ impl IoScheduler {
             share: Cell::new(FULL_SHARE),
             is_freeing_wal: Cell::new(false),
             is_wal_awaited: Cell::new(true),
+            last_completions: Default::default(),
             stats: RefCell::default(),
         }
     }
@@ -349,6 +360,7 @@ impl IoScheduler {
             operation,
             cost,
             began: poll_began(),
+            last_completion: &self.last_completions[class.index()],
             _paced: paced,
             _in_flight: in_flight,
             _slot: slot,

@@ -552,8 +552,8 @@ impl Storage {
         self.shared.wal.backpressure_waits()
     }
 
-    /// Returns how long the oldest write or fsync that an acknowledgement needs has been running;
-    /// zero if there is none.
+    /// Returns how long the disk has been stuck on a write or fsync that an acknowledgement needs;
+    /// zero if none is running.
     #[must_use]
     pub fn wal_stall(&self) -> Duration {
         self.shared.wal.stall().max(self.shared.bypass.stall())

@@ -32,7 +32,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tailwater_shards::sync::Semaphore;
-use tailwater_shards::{BLOCK_BYTES, is_wal_bandwidth_scarce, now, spawn};
+use tailwater_shards::{
+    BLOCK_BYTES, IoClass, is_wal_bandwidth_scarce, last_io_completion, now, spawn,
+};
 
 use self::queue::{BypassQueue, HandOver, QueuedBatch, RoundLimits};
 use self::writer::Writer;
@@ -162,7 +164,10 @@ impl Bypass {
         }
     }
 
-    /// Returns how long the oldest write or fsync of ordinary size has been running.
+    /// Returns how long rounds of ordinary size have been running without any progress.
+    ///
+    /// The age of the oldest round would not do. On a volume that is short of bandwidth, a round
+    /// waits behind the other logs' rounds, although the volume works.
     pub(crate) fn stall(&self) -> Duration {
         let open = self.open.borrow();
         let began = open.values().flat_map(|queue| {
@@ -172,7 +177,12 @@ impl Bypass {
                 .map(|round| round.started_at);
             oldest.into_iter().chain(queue.write_began.get())
         });
-        began.min().map_or(Duration::ZERO, |began| now() - began)
+        let Some(began) = began.min() else {
+            return Duration::ZERO;
+        };
+
+        let progressed = last_io_completion(IoClass::Bypass).unwrap_or(began);
+        now() - began.max(progressed)
     }
 }
 

@@ -112,7 +112,6 @@ fn slowdown_beside_bulk_producer(seed: u64) -> f64 {
             produce_at_rate(&started, &bulk, 400, 256 << 10, 5),
         )
         .await;
-        println!("p99: {alone:?} alone, {beside:?} beside a bulk producer with {bulk_p99:?}");
         assert!(bulk_p99 < SECOND / 2, "the bulk producer must get its rate");
         beside.div_duration_f64(alone)
     })
@@ -178,6 +177,31 @@ fn small_appends_overtake_the_pieces_of_huge_batches() {
     sim.power_cut();
     solo(&mut sim, &config, |started| async move {
         assert_eq!(read_all(&started.log(1)).await, written);
+    });
+}
+
+/// A cluster node whose disk has stalled for 500 ms gives up its partitions.
+#[test]
+fn overloaded_volume_does_not_look_stalled() {
+    let mut sim = on_volume(3);
+    let mut config = config();
+    config.disk_limits.bytes = Some(VOLUME.bytes_per_s);
+    config.wal_bytes = 128 << 20;
+    solo(&mut sim, &config, |started| async move {
+        sleep(2 * SECOND).await;
+        let producers = (0..8).map(|partition| produce(&started, partition, 2, 1 << 20, SECOND));
+        let longest_stall = async {
+            let mut longest = Duration::ZERO;
+            for _ in 0..100 {
+                sleep(SECOND / 100).await;
+                longest = longest.max(started.storage.wal_stall());
+            }
+            longest
+        };
+
+        let (latencies, longest_stall) = join(join_all(producers), longest_stall).await;
+        assert!(latencies.concat().into_iter().max() > Some(SECOND / 2));
+        assert!(longest_stall < SECOND / 10, "{longest_stall:?}");
     });
 }
 

@@ -333,7 +333,7 @@ pub fn history(seed: u64) {
     });
     sim.run_until_ended(process);
     sim.faults().clear();
-    if seed % 2 == 0 {
+    if seed.is_multiple_of(2) {
         sim.power_cut();
     }
 
