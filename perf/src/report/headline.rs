@@ -26,8 +26,9 @@ struct Score {
     tailwater: usize,
     kafka: usize,
     too_close: usize,
-    /// The workloads in which a round failed, a system has no result, or Kafka was overloaded.
-    not_comparable: usize,
+    kafka_overloaded: usize,
+    /// The workloads in which a round failed, or a system has no result.
+    incomplete: usize,
 }
 
 impl Section<'_> {
@@ -101,8 +102,10 @@ impl Section<'_> {
         let lacks_result = ours.is_empty() || theirs.is_empty();
         let is_incomplete = lacks_result || has_failed(System::Tailwater) || has_failed(kafka);
 
-        if is_incomplete || self.is_overloaded(row, kafka) {
-            score.not_comparable += 1;
+        if is_incomplete {
+            score.incomplete += 1;
+        } else if self.is_overloaded(row, kafka) {
+            score.kafka_overloaded += 1;
         } else if is_clearly_above(&theirs, &ours) {
             score.tailwater += 1;
         } else if is_clearly_above(&ours, &theirs) {
@@ -139,7 +142,8 @@ impl Section<'_> {
 impl Score {
     /// States the result for the system that wins more workloads.
     fn title(&self) -> String {
-        let total = self.tailwater + self.kafka + self.too_close + self.not_comparable;
+        let not_comparable = self.kafka_overloaded + self.incomplete;
+        let total = self.tailwater + self.kafka + self.too_close + not_comparable;
         let share = |wins| match wins {
             1 if total == 1 => "this workload".to_owned(),
             2 if total == 2 => "both workloads".to_owned(),
@@ -153,7 +157,7 @@ impl Score {
         } else if self.kafka > self.tailwater {
             let share = share(self.kafka);
             format!("Kafka has lower p99 latency than Tailwater in {share}")
-        } else if self.not_comparable == total {
+        } else if not_comparable == total {
             "This run cannot compare the latency of Tailwater and Kafka".to_owned()
         } else {
             "Neither Tailwater nor Kafka has lower p99 latency overall".to_owned()
@@ -172,8 +176,14 @@ impl Score {
         if self.too_close > 0 {
             others.push(format!("{} within noise", self.too_close));
         }
-        if self.not_comparable > 0 {
-            others.push(format!("{} not comparable", self.not_comparable));
+        if self.kafka_overloaded > 0 {
+            others.push(format!(
+                "{} in which Kafka was overloaded",
+                self.kafka_overloaded
+            ));
+        }
+        if self.incomplete > 0 {
+            others.push(format!("{} without a result", self.incomplete));
         }
 
         let measured = "Time from producer to consumer, at equal durability. Shorter is better.";
@@ -264,12 +274,12 @@ mod tests {
                 [LOW, OVERLOADED],
             ],
             "Tailwater has lower p99 latency than Kafka in 1 of 5 workloads",
-            "1 within noise, 3 not comparable.",
+            "1 within noise, 1 in which Kafka was overloaded, 2 without a result.",
         );
         assert_title(
             &[[LOW, OVERLOADED]],
             "This run cannot compare",
-            "1 not comparable.",
+            "1 in which Kafka was overloaded.",
         );
     }
 
