@@ -246,7 +246,7 @@ fn may_have_failed_due_to_move(
         .any(|tp| has_table_changed || router.is_leaving(tp))
 }
 
-/// Returns false if the fetch must complete even without records.
+/// Returns whether the fetch may wait for its minimum bytes.
 fn may_wait(
     broker: &BrokerShard,
     partitions: &FetchPartitions,
@@ -269,10 +269,6 @@ fn try_complete(
     may_wait: bool,
     early_acks: Option<&EarlyAcks>,
 ) -> FetchDecision {
-    if !may_wait {
-        return FetchDecision::Respond;
-    }
-
     let bytes = results.bytes();
     let missing = params.bytes_min.saturating_sub(bytes as u64);
 
@@ -284,15 +280,16 @@ fn try_complete(
     };
 
     let deadline = params.deadline.get();
-    if missing > 0 && !results.values().any(cannot_wait) && now() < deadline {
+    if may_wait && missing > 0 && !results.values().any(cannot_wait) && now() < deadline {
         return FetchDecision::Wait {
             bytes: missing,
             deadline,
         };
     }
 
-    // Wait for the fsync of records that were acknowledged before the fetch arrived. Every advance
-    // of the high watermark counts as at least one byte.
+    // Wait for the fsync of records that were acknowledged before the fetch arrived, even during a
+    // shutdown, which signals the fetch when it closes the partition. Every advance of the high
+    // watermark counts as at least one byte.
     match early_acks.and_then(|early_acks| early_acks.wait_deadline(results)) {
         Some(deadline) => FetchDecision::Wait { bytes: 1, deadline },
         None => FetchDecision::Respond,

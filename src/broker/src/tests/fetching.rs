@@ -5,6 +5,7 @@ use std::time::Duration;
 use tailwater_metadata::error_code as code;
 use tailwater_partition::EpochEnd;
 use tailwater_shards::sim::{IoKind, Matching};
+use tailwater_storage::TopicPartition;
 
 fn parked(partitions: &[(&str, i32, i64)], min_bytes: i32) -> FetchRequest {
     FetchRequest {
@@ -148,6 +149,28 @@ fn shutdown_completes_waiting_fetch() {
     assert!(machine.sim.now() - before < 30 * SECOND);
     let fetched = machine.finish(call).partitions.remove(0);
     assert_eq!(fetched.error.unwrap().code(), code::NOT_LEADER_OR_FOLLOWER);
+}
+
+/// Found by `tailwater-sim --mixed --seed 1799181391007`.
+#[test]
+fn fetch_on_a_stopping_shard_still_sees_an_early_ack() {
+    let mut machine = SimMachine::new(6, 2);
+    machine.create("t", 1, &[]);
+    let topic = machine.on(
+        0,
+        |broker| async move { broker.image().topic("t").unwrap().id },
+    );
+    let other_shard = 1 - machine.owner(TopicPartition::new(topic, 0));
+    machine
+        .sim
+        .faults()
+        .slow(Matching::kind(IoKind::Sync), 100, SECOND);
+    machine.produce(0, "t", 0, 1, batch(&["x"])).unwrap();
+
+    let call = machine.begin_fetch(other_shard, parked(&[("t", 0, 0)], 1));
+    machine.sim.run_for(SECOND / 10);
+    machine.on(other_shard, |broker| async move { broker.shutdown().await });
+    assert_eq!(machine.finish(call).partitions[0].high_watermark, 1);
 }
 
 #[test]
