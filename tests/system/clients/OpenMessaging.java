@@ -4,11 +4,13 @@ import java.io.File;
 import java.io.IOException;
 import java.io.StringReader;
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Properties;
 import java.util.Set;
+import java.util.concurrent.Future;
 import org.apache.kafka.clients.admin.Admin;
 import org.apache.kafka.clients.admin.AdminClientConfig;
 import org.apache.kafka.clients.admin.NewTopic;
@@ -17,6 +19,7 @@ import org.apache.kafka.clients.consumer.KafkaConsumer;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerConfig;
 import org.apache.kafka.clients.producer.ProducerRecord;
+import org.apache.kafka.clients.producer.RecordMetadata;
 import org.apache.kafka.common.serialization.ByteArrayDeserializer;
 import org.apache.kafka.common.serialization.ByteArraySerializer;
 
@@ -25,6 +28,7 @@ import org.apache.kafka.common.serialization.ByteArraySerializer;
  * benchmark. Usage: OpenMessaging BOOTSTRAP FILE...
  */
 public final class OpenMessaging {
+    private static final int PARTITIONS = 3;
     private static final int RECORDS = 1000;
 
     public static void main(String[] args) throws Exception {
@@ -64,15 +68,25 @@ public final class OpenMessaging {
         try (var admin = Admin.create(clientSettings(driver, "commonConfig", AdminClientConfig.configNames(), bootstrap))) {
             int nodes = admin.describeCluster().nodes().get().size();
             short replicas = (short) Math.min(nodes, driver.get("replicationFactor").asInt());
-            admin.createTopics(List.of(new NewTopic(topic, 3, replicas).configs(block(driver, "topicConfig")))).all().get();
+            admin.createTopics(List.of(new NewTopic(topic, PARTITIONS, replicas).configs(block(driver, "topicConfig")))).all().get();
         }
     }
 
-    private static void produce(JsonNode driver, String bootstrap, String topic) throws IOException {
+    private static void produce(JsonNode driver, String bootstrap, String topic) throws Exception {
         var settings = clientSettings(driver, "producerConfig", ProducerConfig.configNames(), bootstrap);
         try (var producer = new KafkaProducer<>(settings, new ByteArraySerializer(), new ByteArraySerializer())) {
-            for (int sent = 0; sent < RECORDS; sent++) {
-                producer.send(new ProducerRecord<>(topic, new byte[1024]));
+            // Kafka may reject a new partition's first batch and accept the second one, after which
+            // it rejects every retry of the first (KAFKA-14312). So the first batches are sent alone.
+            for (int partition = 0; partition < PARTITIONS; partition++) {
+                producer.send(new ProducerRecord<>(topic, partition, null, new byte[1024])).get();
+            }
+
+            var results = new ArrayList<Future<RecordMetadata>>();
+            for (int sent = PARTITIONS; sent < RECORDS; sent++) {
+                results.add(producer.send(new ProducerRecord<>(topic, new byte[1024])));
+            }
+            for (var result : results) {
+                result.get();
             }
         }
     }
