@@ -17,8 +17,12 @@ const APPEND_COST: Duration = Duration::from_micros(2_500);
 const POLL_COST: Duration = Duration::from_micros(20);
 
 const PARTITIONS: i32 = 64;
-/// The number of producers for each shard. Each has one request in flight.
+/// The number of producers for each shard while the topic widens. Each has one request in flight.
 const PRODUCERS_PER_SHARD: u16 = 4;
+/// The number of further producers for each shard during the measurement. A request that crosses
+/// shards waits for two busy shards, so the first producers alone would leave the shards idle for
+/// a quarter of the time.
+const ADDED_PRODUCERS_PER_SHARD: u16 = 12;
 
 /// The time for which the topic may widen, and the time for which it is then measured.
 const RAMP_UP_SECONDS: u32 = 32;
@@ -51,13 +55,17 @@ fn charge_for_cpu(machine: &mut SimMachine, shards: u16) {
     });
 }
 
-/// Starts the producers, each of which writes to one partition. Returns their count of
-/// acknowledged requests.
-fn start_producers(machine: &mut SimMachine, shards: u16) -> Rc<Cell<u64>> {
-    let acknowledged = Rc::new(Cell::new(0));
-    for producer in 0..shards * PRODUCERS_PER_SHARD {
-        let acknowledged = Rc::clone(&acknowledged);
-        machine.begin::<(), _>(producer % shards, move |broker| async move {
+/// Starts `per_shard` producers on each shard. Each writes to one partition, which another shard
+/// usually owns, and counts its requests in `acknowledged`.
+fn start_producers(
+    machine: &mut SimMachine,
+    shards: u16,
+    per_shard: u16,
+    acknowledged: &Rc<Cell<u64>>,
+) {
+    for producer in 0..shards * per_shard {
+        let acknowledged = Rc::clone(acknowledged);
+        machine.begin::<(), _>(producer / per_shard, move |broker| async move {
             let topic = broker.image().resolve_name("t");
             let records = batch(&["a"]);
             let partition = i32::from(producer) % PARTITIONS;
@@ -69,7 +77,6 @@ fn start_producers(machine: &mut SimMachine, shards: u16) -> Rc<Cell<u64>> {
             }
         });
     }
-    acknowledged
 }
 
 fn run_benchmark(shards: u16) -> Measurement {
@@ -80,8 +87,16 @@ fn run_benchmark(shards: u16) -> Measurement {
     // The check of all shards' invariants after every step would take most of the test's time.
     machine.sim.on_step(|_| {});
     charge_for_cpu(&mut machine, shards);
-    let acknowledged = start_producers(&mut machine, shards);
+    let acknowledged = Rc::default();
+    start_producers(&mut machine, shards, PRODUCERS_PER_SHARD, &acknowledged);
     machine.sim.run_for(RAMP_UP_SECONDS * SECOND);
+    start_producers(
+        &mut machine,
+        shards,
+        ADDED_PRODUCERS_PER_SHARD,
+        &acknowledged,
+    );
+    machine.sim.run_for(SECOND / 2);
 
     let requests_before = acknowledged.get();
     let moves_before = counters.total(Counter::PartitionMoves);
