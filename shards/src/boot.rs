@@ -114,6 +114,20 @@ pub enum PollMode {
     Spin,
 }
 
+impl PollMode {
+    /// The [names](Self::name) of all modes.
+    pub const NAMES: [&str; 3] = ["park", "adaptive", "spin"];
+
+    /// Returns the mode's name, as `--poll` takes it.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Park => "park",
+            Self::Adaptive { .. } => "adaptive",
+            Self::Spin => "spin",
+        }
+    }
+}
+
 /// Startup configuration of the shards.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RunConfig {

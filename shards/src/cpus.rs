@@ -23,19 +23,24 @@ pub(crate) fn pin(cpu: usize) -> io::Result<()> {
 /// whole CPUs, and at least one.
 pub fn default_shards() -> io::Result<u16> {
     let usable = usable_cpus()?.len();
-    let quota_limit = quota_cpus(Path::new("/sys/fs/cgroup"), Path::new("/proc/self/cgroup"));
+    let quota_limit = cgroup_cpu_quota(Path::new("/")).map(|cpus| cpus as usize);
     let shards = quota_limit.unwrap_or(usable).min(usable).max(1);
     Ok(u16::try_from(shards).unwrap_or(u16::MAX))
 }
 
-/// Returns the lowest CPU quota of this process's cgroup and its ancestors, in whole CPUs. Returns
-/// `None` if there is no quota. Unreadable files are ignored.
-fn quota_cpus(root: &Path, proc_cgroup: &Path) -> Option<usize> {
+/// Returns the lowest CPU quota of this process's cgroup and its ancestors, in CPUs. Returns `None`
+/// if there is no quota. Unreadable files are ignored. `root` is the directory that has `proc` and
+/// `sys`, which is `/` except in tests.
+pub fn cgroup_cpu_quota(root: &Path) -> Option<f64> {
+    quota_cpus(&root.join("sys/fs/cgroup"), &root.join("proc/self/cgroup"))
+}
+
+fn quota_cpus(root: &Path, proc_cgroup: &Path) -> Option<f64> {
     let membership = fs::read_to_string(proc_cgroup).unwrap_or_default();
     cgroup_dirs(root, &membership, "cpu")
         .iter()
         .filter_map(|dir| read_v2(dir).or_else(|| read_v1(dir)))
-        .min()
+        .min_by(f64::total_cmp)
 }
 
 /// Returns the lowest memory limit of this process's cgroup and its ancestors, or `None` if there
@@ -96,25 +101,23 @@ fn cgroup_dirs(root: &Path, membership: &str, controller: &str) -> Vec<PathBuf> 
 }
 
 /// Reads a cgroup v2 quota. `cpu.max` is "QUOTA PERIOD" in microseconds, or "max PERIOD".
-fn read_v2(dir: &Path) -> Option<usize> {
+fn read_v2(dir: &Path) -> Option<f64> {
     let text = fs::read_to_string(dir.join("cpu.max")).ok()?;
     let (quota, period) = text.trim().split_once(' ')?;
-    whole_cpus(quota.parse().ok()?, period.parse().ok()?)
+    in_cpus(quota.parse().ok()?, period.parse().ok()?)
 }
 
 /// Reads a cgroup v1 quota and period from their two files. A quota of -1 means no limit.
-fn read_v1(dir: &Path) -> Option<usize> {
+fn read_v1(dir: &Path) -> Option<f64> {
     let read = |name| fs::read_to_string(dir.join(name)).ok();
     let quota = read("cpu.cfs_quota_us")?.trim().parse().ok()?;
     let period = read("cpu.cfs_period_us")?.trim().parse().ok()?;
-    whole_cpus(quota, period)
+    in_cpus(quota, period)
 }
 
-/// Converts a quota to a number of CPUs, rounded down but at least one. Returns `None` if the
-/// period is 0.
-fn whole_cpus(quota_us: u64, period_us: u64) -> Option<usize> {
-    let cpus = quota_us.checked_div(period_us)?;
-    Some(usize::try_from(cpus).unwrap_or(usize::MAX).max(1))
+/// Converts a quota to a number of CPUs. Returns `None` if the period is 0.
+fn in_cpus(quota_us: u64, period_us: u64) -> Option<f64> {
+    (period_us > 0).then(|| quota_us as f64 / period_us as f64)
 }
 
 /// Returns the affinity mask of `cpus`.
@@ -147,7 +150,7 @@ mod tests {
             Cgroups { root }
         }
 
-        fn quota(&self) -> Option<usize> {
+        fn quota(&self) -> Option<f64> {
             quota_cpus(self.root.path(), &self.root.path().join("self"))
         }
     }
@@ -160,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn uses_lowest_ancestor_v2_quota_in_whole_cpus() {
+    fn uses_lowest_ancestor_v2_quota() {
         let groups = Cgroups::new(
             "0::/a/b\n",
             &[
@@ -168,7 +171,7 @@ mod tests {
                 ("a/cpu.max", "250000 100000\n"),
             ],
         );
-        assert_eq!(groups.quota(), Some(2));
+        assert_eq!(groups.quota(), Some(2.5));
     }
 
     #[test]
@@ -192,14 +195,14 @@ mod tests {
     }
 
     #[test]
-    fn missing_quota_is_unlimited_and_small_quota_is_one_cpu() {
+    fn missing_quota_is_unlimited_and_small_quota_is_a_fraction() {
         assert_eq!(
             Cgroups::new("0::/\n", &[("cpu.max", "max 100000\n")]).quota(),
             None
         );
         assert_eq!(
             Cgroups::new("0::/\n", &[("cpu.max", "20000 100000\n")]).quota(),
-            Some(1)
+            Some(0.2)
         );
         assert_eq!(Cgroups::new("", &[]).quota(), None);
         assert_eq!(
@@ -217,7 +220,7 @@ mod tests {
                 ("cpu,cpuacct/cpu.cfs_period_us", "100000\n"),
             ],
         );
-        assert_eq!(groups.quota(), Some(3));
+        assert_eq!(groups.quota(), Some(3.0));
         let none = Cgroups::new(
             "4:cpu,cpuacct:/\n",
             &[

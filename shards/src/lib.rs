@@ -67,7 +67,7 @@ pub use buf::{
 pub use busy_time::BusyTime;
 pub use context::{in_shard, shard, shard_count, shard_local};
 pub use counters::{Counter, Counters, count, count_many, counters};
-pub use cpus::{cgroup_memory_bytes, default_shards, usable_cpus};
+pub use cpus::{cgroup_cpu_quota, cgroup_memory_bytes, default_shards, usable_cpus};
 pub use embedded::Failure;
 pub use fatal::fatal;
 pub use file::{DsyncFile, File, OpenOptions};

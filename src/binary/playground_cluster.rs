@@ -28,7 +28,7 @@ use anyhow::{anyhow, bail};
 use rustix::process::{Signal, set_parent_process_death_signal};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
-use tailwater_node::{ADMIN_DEFAULT, key_variables, usable_cpus};
+use tailwater_node::{ADMIN_DEFAULT, cpus_by_preference, key_variables};
 use tailwater_service_host::{NO_SERVICES, PlaygroundNode, ServicesPlan};
 use tailwater_settings::{CommandLine, logging, parse_listen_address};
 use tailwater_terminal::{ServiceLink, build_line, print_banner, service_lines, version};
@@ -190,7 +190,7 @@ fn configure(
 
     // Give each node one CPU. Nodes share CPUs if there are more nodes than CPUs.
     let program = std::env::current_exe()?;
-    let cpus = usable_cpus().into_iter().cycle();
+    let cpus = cpus_by_preference().into_iter().cycle();
     let mut nodes = Vec::new();
     for (id, cpu) in (1..=count).zip(cpus) {
         let clients = client_address(id);

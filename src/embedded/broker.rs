@@ -55,11 +55,13 @@ impl Broker {
             monitor: None,
         };
 
-        // Keep the admin API and the in-memory data directory until the shards have exited.
+        // Keep the admin API, the in-memory data directory and the claims on CPUs until the shards
+        // have exited.
         let wait_and_release = move || {
             let result = server.running.join();
             drop(server.admin);
             drop(server.memory_dir);
+            drop(server.cpu_claims);
             result.map_err(|error| Error::Failed(error.to_string()))
         };
         let monitor = std::thread::Builder::new()

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use tailwater_kit::disk::{self, assert_unaltered, contents, header};
 use tailwater_kit::produce_one;
-use tailwater_kit::{Options, eventually, finish, lines_without_stall_warnings, scratch};
+use tailwater_kit::{Options, eventually, finish, lines_without_cpu_warnings, scratch};
 
 /// A scratch directory containing a data directory from a cleanly stopped broker.
 struct UsedDataDir {
@@ -63,7 +63,7 @@ fn assert_single_error_line((status, output): (ExitStatus, String), says: &[&str
         status.code().is_some_and(|code| code > 0),
         "{status}: {output}"
     );
-    let own = lines_without_stall_warnings(&output);
+    let own = lines_without_cpu_warnings(&output);
     assert_eq!(own.len(), 1, "{output}");
     assert!(own[0].starts_with("tailwater: "), "{output}");
     for word in says {

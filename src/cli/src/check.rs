@@ -3,12 +3,15 @@
 //!
 //! Each check returns an exit code and a message, and [`Check::run`] prints them as one line. The
 //! text after a `|` in a message is Nagios performance data: `OK - group billing has a lag of 7
-//! records | lag=7`. A check that returns an error is reported as UNKNOWN.
+//! records | lag=7`. A check that returns an error is reported as UNKNOWN, and so is one that
+//! finds nothing wrong but could not cover every broker.
 
+use std::collections::BTreeSet;
 use std::io::Write as _;
 
 use clap::{Args, Subcommand};
-use tailwater_client::{DiskUsage, block_on};
+use tailwater_client::{Client, DiskUsage, ErrorCode, Thread, block_on};
+use tailwater_metadata::config::BrokerProblem;
 use tailwater_settings::client::Target;
 use tailwater_terminal::counted;
 use tailwater_terminal::table::Column;
@@ -16,7 +19,7 @@ use tailwater_terminal::table::Column;
 use crate::admin_api::{AdminApiClient, duration};
 use crate::cluster::{ExpectedBrokers, check_health};
 use crate::latency::seconds;
-use crate::nodes::NodeArgs;
+use crate::nodes::{NodeArgs, query_brokers};
 use crate::output::Output;
 use crate::unoptimized;
 
@@ -36,10 +39,30 @@ impl Finding {
     }
 }
 
+/// Returns the exit code for `findings`. A known problem outranks an unknown state.
+pub(crate) fn worst_code(findings: &[Finding]) -> u8 {
+    let mut severities = [CRITICAL, WARNING, UNKNOWN].into_iter();
+    let worst = severities.find(|code| findings.iter().any(|finding| finding.code == *code));
+    worst.unwrap_or(OK)
+}
+
+/// Combines the parts of a check into its result. `performance_data` may be empty.
+fn combine(findings: &[Finding], performance_data: &str) -> Finding {
+    let texts = Vec::from_iter(findings.iter().map(|finding| &*finding.text));
+    let mut text = texts.join("; ");
+    if !performance_data.is_empty() {
+        text += &format!(" | {performance_data}");
+    }
+    Finding::new(worst_code(findings), text)
+}
+
 /// The `check` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Check {
     /// Check a consumer group's total lag, in records
+    ///
+    /// The lag covers the partitions in which the group has committed an offset. An offset beyond
+    /// the end of its partition is at least a WARNING, because it hides the lag.
     Lag {
         /// Consumer group
         group: String,
@@ -49,6 +72,9 @@ pub(crate) enum Check {
         target: Target,
     },
     /// Check the request latency of the slowest broker at a percentile, in milliseconds
+    ///
+    /// A request counts once it has completed or timed out. UNKNOWN: no threshold is reached, but a
+    /// broker did not respond or is not ready.
     Latency {
         /// Percentile, such as p99.9
         #[arg(default_value = "p99.9")]
@@ -67,6 +93,12 @@ pub(crate) enum Check {
         target: Target,
     },
     /// Check the disk usage of the fullest log directory, in percent
+    ///
+    /// CRITICAL at any percentage: a broker rejects writes because its data or WAL directory is at
+    /// --disk-reserve, or a log directory is offline.
+    ///
+    /// UNKNOWN: a broker could not be checked, for example because it is fenced, or because you
+    /// lack the Describe and DescribeConfigs permissions on the cluster.
     Disk {
         #[command(flatten)]
         bounds: Thresholds,
@@ -111,10 +143,10 @@ pub(crate) enum Check {
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct Thresholds {
     /// Report WARNING at or above this value
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = threshold)]
     warn: Option<f64>,
     /// Report CRITICAL at or above this value
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = threshold)]
     crit: Option<f64>,
 }
 
@@ -131,6 +163,12 @@ pub(crate) const WARNING: u8 = 1;
 pub(crate) const CRITICAL: u8 = 2;
 /// Exit code when the state cannot be determined, including after a usage error.
 pub const UNKNOWN: u8 = 3;
+
+/// Parses a threshold. NaN and infinity are rejected, because no value would reach them.
+fn threshold(text: &str) -> Result<f64, &'static str> {
+    let number = text.parse().ok().filter(|number: &f64| number.is_finite());
+    number.ok_or("expected a number")
+}
 
 impl Thresholds {
     fn exit_code(self, found: f64) -> u8 {
@@ -215,8 +253,20 @@ fn check_lag(group: &str, bounds: Thresholds, target: &Target) -> anyhow::Result
 
     let lag: i64 = lags.values().map(|lag| lag.offsets()).sum();
     let records = counted(lag, "record");
-    let message = format!("group {group} has a lag of {records} | lag={lag}");
-    Ok(Finding::new(bounds.exit_code(lag as f64), message))
+    let message = format!("group {group} has a lag of {records}");
+    let mut findings = vec![Finding::new(bounds.exit_code(lag as f64), message)];
+
+    // After a log was truncated or replaced, a group can be ahead of it. The lag is then 0 however
+    // many records the group has not read.
+    let ahead = lags.values().filter(|lag| lag.committed > lag.end).count();
+    if ahead > 0 {
+        let message = format!(
+            "its offset is beyond the end of {}: see `tailwater groups lag`",
+            counted(ahead, "partition")
+        );
+        findings.push(Finding::new(WARNING, message));
+    }
+    Ok(combine(&findings, &format!("lag={lag}")))
 }
 
 /// Compares the slowest broker's latency at `percentile` with the thresholds.
@@ -237,48 +287,131 @@ fn check_latency(
     let nodes = node_args.find(target).inspect(unoptimized::warn_of_nodes)?;
     let latencies = nodes.query(|node| {
         let response = node.api.json(&path)?;
+        anyhow::ensure!(
+            response["apis"].is_array(),
+            "invalid response from the admin API: `apis` is missing"
+        );
         Ok(response["apis"][0]["percentiles"][0]["upper_bound_ns"].as_u64())
     })?;
 
-    // Nodes that did not respond are named in the message, but do not change the state.
-    let partial = if latencies.missing.is_empty() {
-        String::new()
+    let mut findings = Vec::new();
+    let mut performance_data = String::new();
+    if let Some(&nanos) = latencies.found.iter().flatten().max() {
+        let ms = nanos as f64 / 1e6;
+        let message = format!("p{percentile} of {api} is below {}", duration(nanos));
+        findings.push(Finding::new(bounds.exit_code(ms), message));
+        performance_data = format!("p{percentile}={ms}ms");
     } else {
-        format!(" (partial data: {})", latencies.missing.join("; "))
-    };
-    let Some(nanos) = latencies.found.into_iter().flatten().max() else {
-        return Ok(Finding::new(
+        findings.push(Finding::new(
             OK,
-            format!("no {api} requests in this period{partial}"),
+            format!("no {api} requests in this period"),
         ));
-    };
+    }
 
-    let ms = nanos as f64 / 1e6;
-    let shown = duration(nanos);
-    let message =
-        format!("p{percentile} of {api} is below {shown}{partial} | p{percentile}={ms}ms");
-    Ok(Finding::new(bounds.exit_code(ms), message))
+    // Only completed requests have a latency, so a node that is stalled or fenced looks idle.
+    let unready = nodes.query(|node| {
+        let response = node.api.get("/readyz")?;
+        let reason = response.body.trim();
+        Ok((response.status != 200).then(|| format!("{} is not ready: {reason}", node.name())))
+    })?;
+    for message in unready.found.into_iter().flatten() {
+        findings.push(Finding::new(UNKNOWN, message));
+    }
+
+    // A node that did not respond may be the slowest. A user who names only some nodes of a cluster
+    // has asked for those alone.
+    if !latencies.missing.is_empty() {
+        let has_all_named = node_args.named(target).is_some_and(|addresses| {
+            BTreeSet::from_iter(addresses.split(',').map(str::trim)).len() == latencies.found.len()
+        });
+        let code = if has_all_named { OK } else { UNKNOWN };
+        let message = format!("partial data: {}", latencies.missing.join("; "));
+        findings.push(Finding::new(code, message));
+    }
+    Ok(combine(&findings, &performance_data))
 }
 
-/// Compares the usage of the fullest disk, in percent, with the thresholds.
+/// What a broker reports about its disks.
+struct DiskReport {
+    /// The usage of its fullest log directory.
+    usage: Result<Option<DiskUsage>, tailwater_client::Error>,
+    /// Whether it rejects writes for lack of space. The usage does not show that, because the
+    /// reserve is not a percentage, and the WAL may be on another disk.
+    is_at_reserve: Result<bool, tailwater_client::Error>,
+}
+
+/// Compares the usage of the fullest disk, in percent, with the thresholds, and asks each broker
+/// whether it still accepts writes.
 fn check_disk(bounds: Thresholds, target: &Target) -> anyhow::Result<Finding> {
-    let mut client = target.connect()?;
-    let fullest = block_on(client.fullest_disk())?;
-    let missing = match block_on(client.fenced_brokers())?.len() {
-        0 => String::new(),
-        fenced => format!(", not counting {}", counted(fenced, "fenced broker")),
-    };
-    let Some(DiskUsage {
-        broker_id: broker,
-        used_fraction,
-    }) = fullest
-    else {
-        anyhow::bail!("the brokers do not report their disk sizes");
+    let config = target.config()?;
+    let mut client = block_on(Client::connect(Thread::default(), config.clone()))?;
+    let mut brokers = block_on(client.describe_brokers())?.brokers;
+    let fenced = block_on(client.fenced_brokers())?;
+    brokers.retain(|id, _| !fenced.contains_key(id));
+
+    let reports = query_brokers(&config, &brokers, |client, id| {
+        let configs = block_on(client.broker_configs(id, &[BrokerProblem::CONFIG]));
+        Ok(DiskReport {
+            usage: block_on(client.disk_usage(id)),
+            is_at_reserve: configs.map(|configs| BrokerProblem::DiskFull.is_in(&configs)),
+        })
+    });
+
+    let mut findings = Vec::new();
+    let mut usages = Vec::new();
+    for (id, report) in reports {
+        match report {
+            Ok(report) => {
+                findings.extend(report.problem(id));
+                usages.extend(report.usage.ok().flatten());
+            }
+            Err(error) => findings.push(unchecked_broker(id, &error)),
+        }
+    }
+    for id in fenced.into_keys() {
+        findings.push(unchecked_broker(id, &"it is fenced"));
+    }
+
+    let fullest = usages
+        .into_iter()
+        .max_by(|first, second| first.used_fraction.total_cmp(&second.used_fraction));
+    let Some(fullest) = fullest else {
+        anyhow::ensure!(
+            !findings.is_empty(),
+            "the brokers do not report their disk sizes"
+        );
+        return Ok(combine(&findings, ""));
     };
 
-    let percent = (used_fraction * 100.0).round();
-    let message = format!("disk of broker {broker} is {percent}% full{missing} | used={percent}%");
-    Ok(Finding::new(bounds.exit_code(percent), message))
+    let percent = (fullest.used_fraction * 100.0).round();
+    let message = format!("disk of broker {} is {percent}% full", fullest.broker_id);
+    findings.push(Finding::new(bounds.exit_code(percent), message));
+    Ok(combine(&findings, &format!("used={percent}%")))
+}
+
+impl DiskReport {
+    /// Returns what is wrong with broker `id` at any threshold, or what could not be checked.
+    fn problem(&self, id: i32) -> Option<Finding> {
+        match (&self.is_at_reserve, &self.usage) {
+            (Ok(true), _) => {
+                let message =
+                    format!("broker {id} rejects writes: its free space is down to --disk-reserve");
+                Some(Finding::new(CRITICAL, message))
+            }
+            (_, Err(error)) if error.error_code() == Some(ErrorCode::KafkaStorageError) => {
+                Some(Finding::new(CRITICAL, error.to_string()))
+            }
+            (_, Err(error)) | (Err(error), _) => Some(unchecked_broker(id, error)),
+            (Ok(false), Ok(_)) => None,
+        }
+    }
+}
+
+fn unchecked_broker(id: i32, reason: &dyn std::fmt::Display) -> Finding {
+    Finding::new(
+        UNKNOWN,
+        format!("broker {id} could not be checked: {reason}"),
+    )
 }
 
 /// Queries the readiness endpoint of the admin API.
@@ -291,7 +424,8 @@ fn check_ready(in_sync: bool, admin_api: &AdminApiClient) -> anyhow::Result<Find
     let response = admin_api.get(path)?;
     let text = response.body.trim();
     let code = match response.status {
-        200 => OK,
+        // Require the body, because another HTTP server may respond with 200 to any path.
+        200 if text == "ready" => OK,
         // Require a body, because the HTTP client also reports 503 for a response that is not HTTP.
         503 if !text.is_empty() => CRITICAL,
         _ => anyhow::bail!("unexpected response: this address is not a Tailwater admin API"),

@@ -5,13 +5,15 @@
 //! Some nodes may be down, so every result is a [`Partial`], which also says which nodes are
 //! missing and why.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
 use serde_json::Value;
-use tailwater_client::{Address, AdminListener, Client, Config, PORT, Thread, block_on};
+use tailwater_client::{
+    Address, AdminListener, Broker, Client, Config, Error, PORT, Thread, block_on,
+};
 use tailwater_settings::client::{BlockingClient, Target};
 use tailwater_terminal::notice;
 
@@ -21,6 +23,7 @@ use crate::admin_api::{ADDRESS_DEFAULT, ADDRESS_VARIABLE, AdminApiClient};
 /// Limits on the time that a failed broker can add to the discovery.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
+const BROKER_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most nodes that are queried at once.
 const THREADS_MAX: usize = 64;
 
@@ -310,6 +313,28 @@ pub(crate) fn connect_with_short_timeouts(target: &Target) -> anyhow::Result<Blo
     config.request_timeout = config.request_timeout.min(REQUEST_TIMEOUT);
     config.timeout = RETRY_TIMEOUT;
     Ok(block_on(Client::connect(Thread::default(), config))?)
+}
+
+/// Runs `query` for all `brokers` at once, each on a connection of its own and with short timeouts,
+/// so that failed brokers delay a command only briefly. Returns each broker's result.
+pub(crate) fn query_brokers<T: Send>(
+    config: &Config,
+    brokers: &BTreeMap<i32, Broker>,
+    query: impl Fn(&mut BlockingClient, i32) -> Result<T, Error> + Sync,
+) -> BTreeMap<i32, Result<T, Error>> {
+    let mut config = config.clone();
+    config.connect_timeout = config.connect_timeout.min(BROKER_CONNECT_TIMEOUT);
+    config.request_timeout = config.request_timeout.min(REQUEST_TIMEOUT);
+    config.timeout = RETRY_TIMEOUT;
+
+    let brokers = Vec::from_iter(brokers);
+    let results = in_parallel(&brokers, |&(&id, broker)| {
+        let mut config = config.clone();
+        config.bootstrap = vec![broker.addr.clone()];
+        let connected = block_on(Client::connect(Thread::default(), config));
+        (id, connected.and_then(|mut client| query(&mut client, id)))
+    });
+    results.into_iter().collect()
 }
 
 /// Returns the IDs of the brokers that are not fenced.

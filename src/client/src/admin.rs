@@ -483,27 +483,37 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Returns the usage of the fullest log directory, or `None` if no broker reports disk space,
-    /// as before Kafka 3.3.
+    /// Returns the usage of a broker's fullest log directory, or `None` if the broker reports no
+    /// disk space, as before Kafka 3.3.
     ///
     /// # Errors
-    /// Fails if a broker does not respond.
-    pub async fn fullest_disk(&mut self) -> Result<Option<DiskUsage>, Error> {
-        let brokers = self.brokers().await?;
+    /// Fails if the broker does not respond, the user lacks Describe on the cluster, or a directory
+    /// is offline, which is KAFKA_STORAGE_ERROR.
+    pub async fn disk_usage(&mut self, broker: i32) -> Result<Option<DiskUsage>, Error> {
+        // An empty topic list requests the directories without their partitions.
+        let request = |_| DescribeLogDirsRequest::default().with_topics(Some(Vec::new()));
+        let response = retry!(self, |client| client.request_node(broker, 4, request).await);
+        let response = response.await?;
+        Error::check(response.error_code, None, || {
+            format!("describing the log directories of broker {broker}")
+        })?;
+
         let mut fullest: Option<DiskUsage> = None;
-        for node in brokers {
-            // An empty topic list requests the directories without their partitions.
-            let request = |_| DescribeLogDirsRequest::default().with_topics(Some(Vec::new()));
-            let response = retry!(self, |client| client.request_node(node, 4, request).await);
-            for dir in response.await?.results {
-                // A broker that does not report disk space leaves `total_bytes` at -1.
-                let used = 1.0 - dir.usable_bytes as f64 / dir.total_bytes as f64;
-                if dir.total_bytes > 0 && fullest.is_none_or(|most| used > most.used_fraction) {
-                    fullest = Some(DiskUsage {
-                        broker_id: node,
-                        used_fraction: used,
-                    });
-                }
+        for dir in response.results {
+            Error::check(dir.error_code, None, || {
+                format!(
+                    "describing log directory {} of broker {broker}",
+                    &*dir.log_dir
+                )
+            })?;
+
+            // A broker that does not report disk space leaves `total_bytes` at -1.
+            let used = 1.0 - dir.usable_bytes as f64 / dir.total_bytes as f64;
+            if dir.total_bytes > 0 && fullest.is_none_or(|most| used > most.used_fraction) {
+                fullest = Some(DiskUsage {
+                    broker_id: broker,
+                    used_fraction: used,
+                });
             }
         }
         Ok(fullest)

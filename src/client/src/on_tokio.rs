@@ -122,7 +122,8 @@ mod tests {
             client.broker_configs(any(), any()).await?;
             client.topic_config_values(any(), any()).await?;
             client.trim(any(), any(), any()).await?;
-            client.fullest_disk().await?;
+            client.disk_usage(any()).await?;
+            client.broker_runtime(any()).await?;
             client.sizes().await?;
             client.acls().await?;
             client.add_acls(any()).await?;

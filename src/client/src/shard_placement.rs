@@ -117,7 +117,7 @@ impl<R: Runtime> Client<R> {
 
     /// Asks `broker` for one key of a resource, and parses the value. Returns `None` if the broker
     /// has no such value, and an error if the value is malformed.
-    async fn json_config<T: DeserializeOwned>(
+    pub(crate) async fn json_config<T: DeserializeOwned>(
         &mut self,
         broker: i32,
         kind: i8,

@@ -26,6 +26,7 @@ pub(crate) fn views(running: &RunningServer) -> BrokerViews {
         partition_counts,
     } = running.shard_queries();
     let links = running.links();
+    let runtime = running.runtime();
     let collector = running.metrics_collector();
     let topics_max = collector.limits().topics_max;
     let collector = Mutex::new(collector);
@@ -38,7 +39,11 @@ pub(crate) fn views(running: &RunningServer) -> BrokerViews {
     BrokerViews {
         metrics: Box::new(move || {
             let mut collector = collector.lock().unwrap_or_else(PoisonError::into_inner);
-            broker_metrics::families(&collector.collect())
+            let mut families = broker_metrics::families(&collector.collect());
+            if let Some(runtime) = runtime.current() {
+                families.extend(broker_metrics::runtime(&runtime));
+            }
+            families
         }),
         cluster_gauges: Box::new(move || {
             json!(

@@ -71,9 +71,8 @@ fn runtime_lines(running: &RunningServer) -> String {
 
     let engine = running.engine().name();
     let poll = match info.poll {
-        PollMode::Park => "park".to_owned(),
         PollMode::Adaptive { spin } => format!("adaptive, {} us", spin.as_micros()),
-        PollMode::Spin => "spin".to_owned(),
+        PollMode::Park | PollMode::Spin => info.poll.name().to_owned(),
     };
     let napi = info
         .napi_busy_poll_us

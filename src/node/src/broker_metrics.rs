@@ -8,9 +8,10 @@
 use std::time::Duration;
 
 use tailwater_admin::{MetricFamily, SampleValue};
+use tailwater_client::BrokerRuntime;
 use tailwater_server::{
-    ApiError, BrokerTotals, ConsumerLag, GroupLag, LogMetrics, MetricsReport, QuotaSeries,
-    RemoteTotals, SeriesKey, ShareProgress, TopicSeries, error_name,
+    ApiError, BrokerTotals, ConsumerLag, GroupLag, LogMetrics, MetricsReport, PollMode,
+    QuotaSeries, RemoteTotals, SeriesKey, ShareProgress, TopicSeries, error_name,
 };
 
 /// Converts a report to the metric families that the admin API renders.
@@ -86,6 +87,37 @@ pub(crate) fn families(report: &MetricsReport) -> Vec<MetricFamily> {
         families.extend(share_groups(lag));
     }
     families
+}
+
+/// Builds the metrics of the engine, the shards' CPUs and the poll mode. Every poll mode has a
+/// series, so that a query sees a change of mode as a change of values.
+pub(crate) fn runtime(runtime: &BrokerRuntime) -> [MetricFamily; 5] {
+    let cpus = runtime.cpus.iter().flatten().enumerate();
+    let cpus = cpus.map(|(shard, cpu)| ([shard.to_string()], *cpu));
+    let modes = PollMode::NAMES.map(|mode| ([mode.to_owned()], u64::from(mode == runtime.poll)));
+    let spin = Duration::from_micros(runtime.spin_us.unwrap_or(0));
+
+    let gauge = MetricFamily::gauge;
+    [
+        gauge("tailwater_engine", "1 for the I/O engine in use.")
+            .samples(["engine"], [([runtime.engine.clone()], 1_u64)]),
+        gauge("tailwater_shards", "Number of shards.").value(Some(runtime.shards)),
+        gauge(
+            "tailwater_shard_cpu",
+            "The CPU that the shard is pinned to.",
+        )
+        .samples(["shard"], cpus),
+        gauge(
+            "tailwater_poll_mode",
+            "1 for the poll mode in use, and 0 for the others.",
+        )
+        .samples(["mode"], modes),
+        gauge(
+            "tailwater_poll_spin_seconds",
+            "Time for which an idle shard busy-polls in the adaptive mode, or 0 in another mode.",
+        )
+        .value(Some(spin.as_secs_f64())),
+    ]
 }
 
 fn move_pauses(totals: &BrokerTotals) -> MetricFamily {

@@ -12,8 +12,9 @@ use tailwater_terminal::version;
 
 use crate::boot::in_memory::{self, MemoryDirError};
 use crate::boot::{self, AdminAuthError, KafkaKeys};
+use crate::cpu_claims::CpuClaims;
 use crate::monitoring::MonitoringError;
-use crate::{admin_views, diagnostics};
+use crate::{admin_views, diagnostics, doctor};
 
 /// Prefixes of the keys that only the `tailwater` binary applies.
 const BINARY_ONLY_PREFIXES: [&str; 7] = [
@@ -35,6 +36,8 @@ pub struct EmbeddedServer {
     pub admin: Option<Admin>,
     /// The data directory of an in-memory broker.
     pub memory_dir: Option<MemoryDir>,
+    /// The claims that keep other brokers off the CPUs of pinned shards.
+    pub cpu_claims: CpuClaims,
 }
 
 /// The reason why an embedded server did not start.
@@ -64,7 +67,7 @@ pub enum EmbeddedError {
 pub fn start(pairs: &[(String, String)]) -> Result<EmbeddedServer, EmbeddedError> {
     let mut settings = settings(pairs)?;
     let memory_dir = in_memory::create_dir(&mut settings)?;
-    let mut config = boot::server_config(&settings)?;
+    let (mut config, cpu_claims) = boot::server_config_with_claims(&settings)?;
     let admin_address = boot::admin_address(&settings)?;
     let guard = boot::admin_auth(&settings, &config)?;
 
@@ -85,7 +88,10 @@ pub fn start(pairs: &[(String, String)]) -> Result<EmbeddedServer, EmbeddedError
         diagnostics::advertise(admin, uses_tls, None, &mut config);
     }
 
+    let check_inputs = doctor::CheckInputs::of(&config, &settings);
     let running = Server::start_embedded(config)?;
+    doctor::warn_at_startup(&check_inputs, &cpu_claims);
+
     // Log the skipped engines, because an embedded broker prints no banner that would list them.
     for skipped in running.skipped_engines() {
         tracing::warn!(
@@ -106,6 +112,7 @@ pub fn start(pairs: &[(String, String)]) -> Result<EmbeddedServer, EmbeddedError
         running,
         admin,
         memory_dir,
+        cpu_claims,
     })
 }
 

@@ -17,7 +17,7 @@ const SHARD_MEMORY_BYTES: u64 = 640 << 20;
 const MEMORY_BYTES_UNKNOWN: u64 = 1 << 30;
 
 /// Returns the CPUs that this process may run on, or CPU 0 if they cannot be determined.
-pub fn usable_cpus() -> Vec<usize> {
+pub(crate) fn usable_cpus() -> Vec<usize> {
     shards::usable_cpus()
         .ok()
         .filter(|cpus| !cpus.is_empty())
@@ -77,7 +77,8 @@ fn memory_budget(available_bytes: u64, shards: usize, tenancy: Tenancy) -> u64 {
 const BROKER_RESERVED_FILES: u64 = 64;
 
 /// File descriptors reserved per shard: up to 128 for the read cache, 64 for large appends that are
-/// written directly to their segments, and 32 for other files being written.
+/// written directly to their segments, and 32 for other files being written and the claim on the
+/// shard's CPU.
 const SHARD_RESERVED_FILES: u64 = 224;
 
 /// The size of a WAL file. Files are larger if the WAL would otherwise have more than seven.

@@ -25,6 +25,7 @@ use tailwater_shards::MemoryDir;
 use tailwater_storage::{StorageConfig, is_standalone_directory};
 use tailwater_terminal::{ServiceLink, print_banner};
 
+use crate::cpu_claims::CpuClaims;
 use crate::diagnostics::{self, ProcessLoggers};
 use crate::machine::{self, Tenancy};
 use crate::monitoring::Monitoring;
@@ -56,6 +57,7 @@ pub struct Node {
     next_steps: String,
     /// The temporary data directory of `--in-memory`, which is deleted on drop.
     memory_dir: Option<MemoryDir>,
+    cpu_claims: CpuClaims,
 }
 
 /// A broker that runs until SIGTERM or SIGINT.
@@ -73,6 +75,8 @@ pub struct RunningNode {
     next_steps: String,
     /// Keeps the data directory of `--in-memory` until the broker has stopped.
     _memory_dir: Option<MemoryDir>,
+    /// Keeps other brokers off the shards' CPUs until the broker has stopped.
+    _cpu_claims: CpuClaims,
 }
 
 /// Checks that this version can read an existing data directory, by loading its top-level file
@@ -122,7 +126,7 @@ impl Node {
             None
         };
 
-        let mut config = boot::server_config(&settings)?;
+        let (mut config, cpu_claims) = boot::server_config_with_claims(&settings)?;
 
         // Have the broker create the SASL user that `--secure` has generated for the services.
         if let Some(secure) = &secure {
@@ -140,6 +144,7 @@ impl Node {
             settings,
             config,
             memory_dir,
+            cpu_claims,
         })
     }
 
@@ -185,7 +190,9 @@ impl Node {
 
         // Recover the data directory and open the listeners.
         let dirs_in_memory = dirs_in_memory(&self.config);
+        let check_inputs = doctor::CheckInputs::of(&self.config, &self.settings);
         let server = Server::start(self.config)?;
+        doctor::warn_at_startup(&check_inputs, &self.cpu_claims);
         for dir in dirs_in_memory {
             tracing::warn!(
                 dir = %dir.display(),
@@ -228,6 +235,7 @@ impl Node {
             ignored_kafka_keys,
             next_steps: self.next_steps,
             _memory_dir: self.memory_dir,
+            _cpu_claims: self.cpu_claims,
         })
     }
 }

@@ -77,6 +77,7 @@ pub use observability::metrics_collector::{
 pub use observability::quota_series::QuotaSeries;
 pub use observability::request_errors::{ApiError, ErrorCounts, error_name};
 pub use observability::request_stages::Stages;
+pub use observability::runtime_status::RuntimeStatus;
 pub use observability::series_limits::{RemoteTotals, SeriesLimits, TopicSeries};
 pub use observability::shard_query::{ConnectionInfo, ShardQueries, ShardQuery};
 pub use observability::shard_report::DiskSpace;

@@ -537,7 +537,7 @@ const TRAILING_KEYS: &[Key] = &[
         name: "cpus",
         shape: "LIST",
         default: None,
-        doc: "CPUs to pin shards to, such as 0,2-3. Default: the CPUs available to this process, with one hyperthread of each physical core first.",
+        doc: "CPUs to pin shards to, such as 0,2-3. Default: the CPUs available to this process, first those that no other broker is pinned to, and one hyperthread of each physical core. In a container, shards are pinned by default only if they fill its cpuset.",
     },
     Key {
         name: "no-cpu-pinning",

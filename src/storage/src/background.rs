@@ -14,6 +14,7 @@ use futures_util::future::{Either, select};
 use tailwater_shards::{YieldBudget, timeout, wall_clock_ms, yield_now};
 
 use crate::deletion;
+use crate::full_wal_log::FullWalLog;
 use crate::log::Log;
 use crate::storage::{StorageShard, free_bytes};
 
@@ -69,16 +70,17 @@ pub(crate) async fn retain(shared: Rc<StorageShard>) {
 
 /// Monitors free disk space, rejecting appends before the disk is full and accepting them again
 /// once space is available. Also closes idle segment files and deletes unneeded spare files, which
-/// hold the space of deleted segments.
+/// hold the space of deleted segments, and logs a full WAL.
 pub(crate) async fn watch_disk(shared: Rc<StorageShard>) {
     let mut was_full = false;
+    let mut full_wal_log = FullWalLog::default();
     loop {
         shared.segment_locks.close_unused();
 
         // The sample may or may not include the appends that are in flight while it is taken. To be
         // safe, count the larger of the amounts before and after it.
         let pending_before = shared.wal.pending_bytes();
-        if let Some(free) = free_bytes(&shared.config).await {
+        if let Some(free) = measure_free_bytes(&shared, &mut full_wal_log).await {
             // Renew the budget. Accepted appends that are only in memory (`pending`) or in the
             // write-ahead log (`unflushed`) still need space in their segment files, so subtract
             // them.
@@ -112,6 +114,7 @@ pub(crate) async fn watch_disk(shared: Rc<StorageShard>) {
             shared.wal.set_growth_stopped(lacks_wal_space);
         }
         shared.spare_files.expire(&shared);
+        full_wal_log.check(&shared);
 
         // Sample again after the interval, or earlier if appends have used half of the budget.
         let refresh_requested = pin!(shared.disk_budget.refresh_requested.notified());
@@ -120,6 +123,18 @@ pub(crate) async fn watch_disk(shared: Rc<StorageShard>) {
             && !is_running
         {
             break;
+        }
+    }
+}
+
+/// Returns the free disk space. The measurement can queue behind a slow disk, which is when the WAL
+/// fills, so `full_wal_log` is kept up to date meanwhile.
+async fn measure_free_bytes(shared: &StorageShard, full_wal_log: &mut FullWalLog) -> Option<u64> {
+    let mut measurement = pin!(free_bytes(&shared.config));
+    loop {
+        match timeout(WATCH_INTERVAL, measurement.as_mut()).await {
+            Ok(free) => return free,
+            Err(_) => full_wal_log.check(shared),
         }
     }
 }

@@ -45,6 +45,7 @@ mod disk_budget;
 mod encryption;
 mod error;
 mod file_header;
+mod full_wal_log;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;

@@ -90,12 +90,12 @@ pub struct Broker {
     pub block: String,
 }
 
-/// Returns the log lines without reactor stall warnings, which other processes can cause by taking
-/// the CPU.
-pub fn lines_without_stall_warnings(text: &str) -> Vec<&str> {
+/// Returns the log lines without the warnings of reactor stalls, shared CPUs and CPU quotas, which
+/// depend on the machine and on the tests that run at the same time.
+pub fn lines_without_cpu_warnings(text: &str) -> Vec<&str> {
     let lines = text.lines();
     lines
-        .filter(|line| !line.contains("engine::stall"))
+        .filter(|line| !line.contains("engine::stall") && !line.contains("doctor::contention"))
         .collect()
 }
 

@@ -126,6 +126,8 @@ def test_log_levels_and_discovery_need_permissions(deploy):
             (["check", "cluster", *nobody], 3),
         ):
             broker.cli.run(*words, status=status, says="CLUSTER_AUTHORIZATION_FAILED")
+        assert "CLUSTER_AUTHORIZATION_FAILED" in broker.cli.text("check", "disk", *nobody, status=3)
+        assert "engine" in broker.cli.rows("info", *reader)[0] and "engine" not in broker.cli.rows("info", *nobody)[0]
 
 
 def test_kafka_features_shows_the_metadata_version(cluster):
@@ -188,6 +190,7 @@ def test_commands_cover_all_nodes(cluster):
         assert {row["broker"] for row in cli.rows(*words, says=r"(?s)\A(?!.*partial)")} == {1, 2, 3}
     cli.run("latency", says=r"(?s)broker 1: .*broker 2: .*broker 3: .*the slowest")
     cli.run("top", "--once", "--admin", cluster.nodes[2].admin, says="partial data: only broker 2 of 3")
+    cli.run("check", "latency", "--admin", cluster.nodes[2].admin)
 
 
 def test_top_fetches_one_batch_for_the_lag_of_a_group(cluster, cleanup):
@@ -247,6 +250,9 @@ def test_failed_node_is_logged_and_reported_as_missing(cluster, tmp_path):
     logged(cluster, f'leader changed topic="failover" .*from={node.id} .*reason="broker is fenced"')
     logged(cluster, f'ISR shrank topic="failover" .*broker={node.id} .*reason="broker is fenced"')
     assert len(cluster.cli.rows("top", "--once", says=f"partial data: broker {node.id}")) == 2
+    for check in ("disk", "latency"):
+        assert f"broker {node.id}" in cluster.cli.text("check", check, status=3)
+    assert "is not running" in cluster.cli.text("check", "brokers", "--running", node.id, status=2)
     cluster.cli.run("bundle", "-o", tmp_path / "bundle", status=1, says=f"missing: broker {node.id}")
     assert len(json.loads((tmp_path / "bundle").read_text())["nodes"]) == 2
     node.start()

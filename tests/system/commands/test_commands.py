@@ -41,7 +41,7 @@ def create(cli, topic, *words):
 
 
 @also_on_kafka
-def test_info(cli):
+def test_info(cli, target):
     [broker] = cli.rows("info")
     assert broker["address"].endswith(cli.address.split(":")[1]) and broker["controller"], broker
     assert cli.text("info").splitlines()[0].split() == [
@@ -51,6 +51,7 @@ def test_info(cli):
         "CONTROLLER",
         "LEADER_COUNT",
         "CLUSTER",
+        *(["ENGINE", "SHARDS", "CPUS", "POLL", "SPIN_US"] if target.is_tailwater else []),
     ]
 
 
@@ -300,6 +301,15 @@ for end, value in ((p.commit_transaction, "kept"), (p.abort_transaction, "given 
     assert [row["log_end_offset"] for row in cli.rows("topics", "describe", "tx")] == [lag["committed_offset"] + 2]
     cli.run("groups", "reset", "behind", "--topic", "tx", "--to", "end", "-y")
     assert [row["lag"] for row in cli.rows("groups", "lag", "behind")] == [0]
+
+    # The command line would move an offset beyond the end back into the log.
+    commit_ahead = """
+import sys, confluent_kafka
+c = confluent_kafka.Consumer({"bootstrap.servers": sys.argv[1], "group.id": "ahead"})
+c.commit(offsets=[confluent_kafka.TopicPartition("tx", 0, 1000)], asynchronous=False)
+"""
+    subprocess.run([sys.executable, "-c", commit_ahead, cli.address], check=True)
+    assert "beyond the end of 1 partition" in cli.text("check", "lag", "ahead", status=1)
     # Later tests list the open transactions, and this one would stay open for a minute.
     cli.run("transactions", "abort", "t", "-y")
 
@@ -468,6 +478,9 @@ def test_operators(cli):
     cli.run("top", "--format", "json", status=2)
     cli.run("check", "latency", "p50", "--crit", "0.001", status=2)
     cli.run("check", "latency", "p50", "--warn", "0.001", "--crit", "100000", status=1)
+    with_silent_node = ["--admin", cli.environment["TAILWATER_ADMIN_URL"] + ",127.0.0.1:1"]
+    assert "partial data: 127.0.0.1:1" in cli.text("check", "latency", *with_silent_node, status=3)
+    cli.run("check", "latency", "p50", "--crit", "0.001", *with_silent_node, status=2)
     cli.run("check", "ready", "--admin", "127.0.0.1:1", status=3)
     # The Kafka port does not speak HTTP.
     assert re.fullmatch(r"UNKNOWN - \S.+\n", cli.text("check", "ready", "--admin", cli.address, status=3))

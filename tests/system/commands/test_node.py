@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from system.harness.foreground import refused, serve
+from system.harness.metrics import Scrape
 from system.harness.waiting import wait_until
 from system.harness.web import get
 
@@ -23,8 +24,8 @@ def shard_cpus(broker):
 def test_cpu_pinning(started):
     usable = os.sched_getaffinity(0)
     for engine in ("uring", "glommio", "epoll"):
-        with started(*SERVE, "--engine", engine) as broker:
-            assert {min(usable)} in shard_cpus(broker), engine
+        with started(*SERVE, "--engine", engine, "--cpus", max(usable)) as broker:
+            assert {max(usable)} in shard_cpus(broker), engine
         with started(*SERVE, "--engine", engine, "--no-cpu-pinning", "--shard-count", 2, "--enable-polling") as broker:
             found = shard_cpus(broker)
             assert len(found) >= 2 and all(cpus == usable for cpus in found), (engine, found)
@@ -32,6 +33,34 @@ def test_cpu_pinning(started):
                 broker.shown(r"shards +(.*)\n") == "2 without CPU pinning" and broker.shown(r"poll (\w+)") == "adaptive"
             )
     refused([*SERVE, "--no-cpu-pinning", "--cpus", min(usable)], "conflicts")
+
+
+def test_info_and_metrics_show_the_runtime(started):
+    def shown(broker):
+        [row] = broker.cli().rows("info")
+        return [row[column] for column in ("engine", "shards", "cpus", "poll", "spin_us")]
+
+    cpu = max(os.sched_getaffinity(0))
+    flags = ["--admin", "127.0.0.1:0", "--engine", "epoll", "--shards", 2]
+    with started(*SERVE, *flags, "--cpus", cpu, "--poll", "adaptive", "--spin-us", 125) as broker:
+        assert shown(broker) == ["epoll", 2, f"{cpu},{cpu}", "adaptive", 125]
+        scrape = Scrape(broker.url("admin").removeprefix("http://"))
+        assert scrape.values("engine", engine="epoll") == [1] and scrape.values("shards") == [2]
+        assert scrape.values("shard_cpu") == [cpu, cpu]
+        assert [scrape.values("poll_mode", mode=mode) for mode in ("park", "adaptive", "spin")] == [[0], [1], [0]]
+        assert scrape.values("poll_spin_seconds") == [0.000125]
+
+    with started(*SERVE, "--admin", "127.0.0.1:0", "--no-cpu-pinning") as broker:
+        assert shown(broker) == [broker.shown(r"engine +(\w+),"), 1, "unpinned", "park", None]
+        assert Scrape(broker.url("admin").removeprefix("http://")).values("shard_cpu") == []
+
+
+def test_check_disk_is_critical_at_the_reserve(own_broker):
+    own_broker.disk_reserve = "1000000GiB"
+    cli = own_broker.start().cli
+    wait_until("the broker has measured the disk", lambda: cli.start("check", "disk").wait() == 2)
+    assert cli.text("check", "disk", "--crit", 101, status=2).startswith("CRITICAL - broker 1 rejects writes")
+    cli.run("check", "disk", "--crit", "nan", status=3, says="expected a number")
 
 
 def test_log_levels(started):

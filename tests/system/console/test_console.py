@@ -160,6 +160,15 @@ def test_every_page_renders(site):
         site.browser.wait_for("Slowest Produce requests from", "#slow")
 
 
+def test_runtime_is_shown(site):
+    [broker] = site.cli.rows("info")
+    for page in ("/brokers", "/broker?id=1"):
+        shown = site.open.get(page)
+        assert ("Poll mode" in shown) == site.broker.is_tailwater
+        if site.broker.is_tailwater:
+            assert all(f">{broker[column]}<" in shown for column in ("engine", "cpus", "poll")), shown
+
+
 def test_shards_and_moves_are_shown(site):
     site.create("placed", 2)
     pages = ("/topic?name=placed", "/brokers")

@@ -27,7 +27,8 @@ impl ExpectedBrokers {
         let snapshot = Snapshot::read(&mut target.connect()?)?;
         let mut findings = Vec::new();
         for id in &self.running {
-            if !snapshot.cluster.brokers.contains_key(id) {
+            // The metadata lists a fenced broker for a few more seconds.
+            if !snapshot.cluster.brokers.contains_key(id) || snapshot.fenced.contains_key(id) {
                 findings.push(format!("broker {id} is not running"));
             }
         }

@@ -14,7 +14,7 @@ use tailwater_settings::client::Target;
 use tailwater_terminal::counted;
 
 use super::status::{Problem, Report, State};
-use crate::check::{CRITICAL, Finding, OK, UNKNOWN, WARNING};
+use crate::check::{CRITICAL, Finding, OK, UNKNOWN, WARNING, worst_code};
 
 /// The partition problems, with their severity.
 const PROBLEMS: [(Problem, u8); 4] = [
@@ -78,17 +78,14 @@ pub(crate) fn check_health(target: &Target) -> anyhow::Result<Finding> {
     }
     findings.extend(broker_findings(&report));
 
-    // The worst finding decides the exit code. A known problem outranks an unknown state.
-    let mut severities = [CRITICAL, WARNING, UNKNOWN].into_iter();
-    let worst = severities.find(|code| findings.iter().any(|finding| finding.code == *code));
+    let code = worst_code(&findings);
     let texts = Vec::from_iter(findings.into_iter().map(|finding| finding.text));
-    let summary = match worst {
-        Some(_) => format!("{}; see `tailwater cluster status`", texts.join("; ")),
-        None => {
-            let brokers = counted(report.probes.len(), "broker");
-            let partitions = counted(report.snapshot.partitions().count(), "partition");
-            [vec![brokers, partitions], texts].concat().join(", ")
-        }
+    let summary = if code == OK {
+        let brokers = counted(report.probes.len(), "broker");
+        let partitions = counted(report.snapshot.partitions().count(), "partition");
+        [vec![brokers, partitions], texts].concat().join(", ")
+    } else {
+        format!("{}; see `tailwater cluster status`", texts.join("; "))
     };
 
     // Append the counts as Nagios performance data, which follows a `|`.
@@ -96,7 +93,7 @@ pub(crate) fn check_health(target: &Target) -> anyhow::Result<Finding> {
         .counts()
         .map(|(name, count)| format!("{name}={count}"));
     Ok(Finding::new(
-        worst.unwrap_or(OK),
+        code,
         format!("{summary} | {}", counts.join(" ")),
     ))
 }

@@ -467,10 +467,8 @@ impl Report {
 
     /// Names the brokers that report `problem`, as in "brokers 1, 3".
     pub(super) fn brokers_with(&self, problem: BrokerProblem) -> Option<String> {
-        let affected = self.probes.iter().filter(|(_, probe)| {
-            let names = probe.configs.get(BrokerProblem::CONFIG);
-            names.is_some_and(|names| names.split(',').any(|name| name == problem.name()))
-        });
+        let probes = self.probes.iter();
+        let affected = probes.filter(|(_, probe)| problem.is_in(&probe.configs));
         match &*Vec::from_iter(affected.map(|(id, _)| id.to_string())) {
             [] => None,
             [id] => Some(format!("broker {id}")),

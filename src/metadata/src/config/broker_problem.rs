@@ -3,6 +3,8 @@
 //! The *bucket* is the cluster's object store. A *diskless* partition commits its records there, in
 //! objects called the *journal*, instead of on followers.
 
+use std::collections::BTreeMap;
+
 /// A condition that an operator must know of, as listed in [`BrokerProblem::CONFIG`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum BrokerProblem {
@@ -27,6 +29,12 @@ impl BrokerProblem {
     /// A read-only broker config with the comma-separated names of the responding broker's
     /// problems. DescribeConfigs returns it only if it is the only key requested.
     pub const CONFIG: &str = "broker.problems";
+
+    /// Returns whether this problem is listed in a broker's `configs`, which are values by key.
+    pub fn is_in(self, configs: &BTreeMap<String, String>) -> bool {
+        let names = configs.get(Self::CONFIG);
+        names.is_some_and(|names| names.split(',').any(|name| name == self.name()))
+    }
 
     /// Returns the name in [`Self::CONFIG`].
     pub fn name(self) -> &'static str {

@@ -12,6 +12,7 @@
 
 mod clamp;
 mod cluster;
+mod cpus;
 mod error;
 mod from_kafka;
 pub(crate) mod in_memory;
@@ -44,15 +45,17 @@ use tailwater_storage::STAGING_DIR_NAME;
 
 pub(crate) use cluster::cluster_config;
 pub(crate) use cluster::voters;
+use cpus::ShardCpus;
+pub use cpus::cpus_by_preference;
 use error::InvalidValue;
 pub(crate) use otlp::otlp_config;
 
+use crate::cpu_claims::CpuClaims;
 use crate::machine::{self, Tenancy};
 use crate::secure::services;
-use crate::topology::Topology;
 use tailwater_settings::{
-    BrokerKeyDoc, BrokerKeys, BrokerPair, CommandLine, Settings, SettingsError, Source, cpu_list,
-    duration, keyword, number, parse_listen_address, size,
+    BrokerKeyDoc, BrokerKeys, BrokerPair, CommandLine, Settings, SettingsError, Source, duration,
+    keyword, number, parse_listen_address, size,
 };
 
 /// The Kafka broker keys that the `broker` crate defines.
@@ -167,13 +170,34 @@ const SERIES_LIMIT_MAX: usize = 100_000;
 /// Kafka's key for the connection limit.
 pub(crate) const CONNECTIONS_MAX: &str = "max.connections";
 
-/// Builds the server's configuration.
+/// Builds the server's configuration, for a command that inspects it.
 ///
 /// # Errors
 /// A setting is invalid. The error names the key, its value and its source.
 pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, SettingsError> {
     let poll = poll(settings)?;
-    let cpus = cpus(settings, poll)?;
+    config_on_cpus(settings, poll, &cpus::preview(settings, poll)?)
+}
+
+/// Builds the configuration of a server that is about to start, and claims its CPUs. Keep the
+/// claims for as long as the server runs.
+///
+/// # Errors
+/// Same as [`server_config`].
+pub(crate) fn server_config_with_claims(
+    settings: &Settings,
+) -> Result<(ServerConfig, CpuClaims), SettingsError> {
+    let poll = poll(settings)?;
+    let (shard_cpus, claims) = cpus::claim(settings, poll)?;
+    Ok((config_on_cpus(settings, poll, &shard_cpus)?, claims))
+}
+
+fn config_on_cpus(
+    settings: &Settings,
+    poll: PollMode,
+    shard_cpus: &ShardCpus,
+) -> Result<ServerConfig, SettingsError> {
+    let cpus = shard_cpus.cpus.clone();
 
     // Collect Kafka's broker keys, which the server receives as text.
     let mut broker: BTreeMap<String, String> = settings
@@ -203,8 +227,6 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
     }
 
     let shards = cpus.len();
-    let is_pinned = is_pinned(settings)?;
-    let pinned_cpus = if is_pinned { cpus.clone() } else { Vec::new() };
     let encryption = crate::encryption::master_keys(settings)?;
     let mut config = ServerConfig {
         cluster,
@@ -227,7 +249,7 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
         node_id: required(settings, "node-id", |text| number(text, 0, i32::MAX))?,
         cpus,
         poll,
-        is_pinned,
+        is_pinned: shard_cpus.is_pinned,
         napi_busy_poll_us: napi_busy_poll_us(settings, poll)?,
         engine: settings.parse("engine", |text| {
             keyword(text, &Engine::REAL.map(|engine| (engine.name(), engine)))
@@ -242,7 +264,7 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
         link_secrets: settings
             .parse("link-secrets-dir", directory)?
             .map(|path| std::sync::Arc::new(crate::link_secrets::SecretsDirectory(path)) as _),
-        remote: remote::remote_config(settings, &pinned_cpus)?,
+        remote: remote::remote_config(settings, shard_cpus.pinned())?,
         limits,
         series_limits: series_limits(settings)?,
         process: tailwater_server::ProcessHandles::default(),
@@ -504,16 +526,6 @@ fn poll(settings: &Settings) -> Result<PollMode, SettingsError> {
     })
 }
 
-fn is_pinned(settings: &Settings) -> Result<bool, SettingsError> {
-    let is_pinned = !settings.switch("no-cpu-pinning")?;
-    if !is_pinned && settings.is_set("cpus") {
-        let reason = "conflicts with `no-cpu-pinning`: remove one, or restrict the whole process \
-                      with taskset";
-        return Err(settings.reject("cpus", reason));
-    }
-    Ok(is_pinned)
-}
-
 /// Returns whether the machine is dedicated to the broker. It is not if the broker is limited to
 /// some shards or CPUs. Embedded and in-memory brokers always have such a limit.
 fn tenancy(settings: &Settings) -> Tenancy {
@@ -522,60 +534,6 @@ fn tenancy(settings: &Settings) -> Tenancy {
     } else {
         Tenancy::Dedicated
     }
-}
-
-/// Returns one CPU per shard, taken from `cpus` if set, otherwise from the CPUs available to this
-/// process in the order of their [`Topology`].
-fn cpus(settings: &Settings, poll: PollMode) -> Result<Vec<usize>, SettingsError> {
-    let shards = settings.parse("shards", |text| number(text, 1, SHARDS_MAX))?;
-    let usable = machine::usable_cpus();
-    let named = settings.parse("cpus", |text| {
-        let cpus = cpu_list(text)?;
-        match cpus.iter().find(|cpu| !usable.contains(cpu)) {
-            Some(&cpu) => Err(InvalidValue::UnavailableCpu {
-                cpu,
-                usable: usable.clone(),
-            }),
-            None => Ok(cpus),
-        }
-    })?;
-
-    let topology = Topology::read(&usable);
-    let shard_order = topology.shard_order();
-    let cores = named.as_ref().unwrap_or(&shard_order);
-
-    // Without `shards`, run one shard on each named CPU, or the host's default number of shards.
-    let Some(shards) = shards else {
-        return Ok(match named {
-            Some(cpus) => cpus,
-            None => {
-                let shards = machine::shards_default(&topology, poll == PollMode::Spin);
-                round_robin(&shard_order, shards)
-            }
-        });
-    };
-
-    if poll == PollMode::Spin && usize::from(shards) > cores.len() {
-        return Err(settings.reject("shards", too_few_to_spin(cores)));
-    }
-    Ok(round_robin(cores, shards))
-}
-
-fn too_few_to_spin(cores: &[usize]) -> String {
-    format!(
-        "with `--poll spin` each shard needs its own CPU, but the CPU list is {cores:?}: use \
-         --shards {}, add CPUs with --cpus, or use another poll mode",
-        cores.len()
-    )
-}
-
-/// Assigns `shards` shards to `cpus` round-robin.
-fn round_robin(cpus: &[usize], shards: u16) -> Vec<usize> {
-    cpus.iter()
-        .copied()
-        .cycle()
-        .take(usize::from(shards))
-        .collect()
 }
 
 /// Returns `max.connections`, clamped to what the open file limit allows.

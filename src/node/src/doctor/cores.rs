@@ -21,10 +21,18 @@ const GOVERNOR: &str = "CPU governor";
 const DISK_INTERRUPTS: &str = "disk interrupts";
 const NETWORK_INTERRUPTS: &str = "network interrupts";
 
+/// The way to get pinned shards in a container that has no CPUs of its own.
+pub(super) const UNPINNED_CONTAINER_FIX: &str =
+    "give the container a cpuset with one CPU per shard, or name exclusive CPUs with --cpus";
+
 pub(crate) fn run_checks(system: &System, inputs: &CheckInputs) -> Vec<Finding> {
     if !inputs.is_pinned {
         let observed = "not pinned, so hyperthreads and interrupts are not checked";
-        let change = "remove --no-cpu-pinning, unless other programs share these CPUs";
+        let change = if inputs.allows_pinning {
+            UNPINNED_CONTAINER_FIX
+        } else {
+            "remove --no-cpu-pinning, unless other programs share these CPUs"
+        };
         let reason = "a shard that moves to another CPU loses its caches";
         return vec![
             Finding::advice(CORES, observed, change, reason),
@@ -41,11 +49,15 @@ pub(crate) fn run_checks(system: &System, inputs: &CheckInputs) -> Vec<Finding> 
     ]
 }
 
+/// Returns the CPUs that this process may run on.
+pub(super) fn allowed_cpus(system: &System) -> Option<BTreeSet<usize>> {
+    cores(&system.field("/proc/self/status", "Cpus_allowed_list")?)
+}
+
 /// Checks that each shard has a CPU to itself, and that busy-polling shards leave one to the
 /// kernel.
 fn own_cores(system: &System, inputs: &CheckInputs) -> Finding {
-    let allowed = system.field("/proc/self/status", "Cpus_allowed_list");
-    let Some(allowed) = allowed.and_then(|text| cores(&text)) else {
+    let Some(allowed) = allowed_cpus(system) else {
         return Finding::not_readable(CORES, "Cpus_allowed_list of /proc/self/status");
     };
 
@@ -210,8 +222,7 @@ fn network_interrupts(system: &System, inputs: &CheckInputs) -> Finding {
     let observed = format!("{}; shards on {}", observed.join("; "), list(&shard_cores));
 
     // Suggest moving the interrupts only if there is a CPU without a shard.
-    let allowed = system.field("/proc/self/status", "Cpus_allowed_list");
-    let allowed = allowed.and_then(|text| cores(&text)).unwrap_or_default();
+    let allowed = allowed_cpus(system).unwrap_or_default();
     let free: Vec<usize> = allowed
         .iter()
         .copied()

@@ -15,6 +15,7 @@
 
 mod access;
 mod bucket;
+mod contention;
 mod cores;
 mod disk;
 mod encryption;
@@ -34,8 +35,9 @@ use tailwater_settings::{CommandLine, Settings};
 use tailwater_shards as shards;
 use tailwater_terminal::{counted, notice};
 
-use crate::boot;
 use crate::report_format::{print_line, print_output};
+use crate::{boot, cpu_claims};
+pub(crate) use contention::warn_at_startup;
 pub(crate) use disk::is_in_memory;
 use finding::{CheckStatus, Finding};
 use system::System;
@@ -44,6 +46,8 @@ use system::System;
 #[derive(Debug, Clone)]
 pub(crate) struct CheckInputs {
     data_dir: PathBuf,
+    /// The ID by which the CPU claims of a broker on this data directory are recognized.
+    directory_id: u64,
     /// The WAL directory, if it is outside the data directory.
     wal_dir: Option<PathBuf>,
     /// The directory to check for the staging buffers (`staging-dir`): the configured one, or
@@ -57,6 +61,8 @@ pub(crate) struct CheckInputs {
     reserve_bytes: u64,
     cpus: Vec<usize>,
     is_pinned: bool,
+    /// Whether `--no-cpu-pinning` is off. In a container, the shards may still be unpinned.
+    allows_pinning: bool,
     poll: PollMode,
     /// The I/O engine, if one was selected explicitly.
     engine: Option<Engine>,
@@ -159,6 +165,7 @@ impl CheckInputs {
         let connections_max = settings.value(boot::CONNECTIONS_MAX);
         Self {
             data_dir: nearest_existing_dir(&config.data_dir),
+            directory_id: cpu_claims::directory_id(&config.data_dir),
             wal_dir: config.wal_dir.as_deref().map(nearest_existing_dir),
             staging_dir: config
                 .staging_dir
@@ -170,6 +177,7 @@ impl CheckInputs {
             reserve_bytes: config.disk_reserve_bytes,
             cpus: config.cpus.clone(),
             is_pinned: config.is_pinned,
+            allows_pinning: matches!(settings.switch("no-cpu-pinning"), Ok(false)),
             poll: config.poll,
             engine: config.engine,
             napi_busy_poll_us: config.napi_busy_poll_us,
@@ -243,6 +251,7 @@ impl Probes {
 fn run_checks(system: &System, inputs: &CheckInputs, probes: &Probes) -> Vec<Finding> {
     let mut findings = kernel::run_checks(system, inputs, probes);
     findings.extend(cores::run_checks(system, inputs));
+    findings.extend(contention::run_checks(system, inputs));
     findings.extend(disk::run_checks(system, inputs, probes));
     findings.extend(memory::run_checks(system, inputs, probes));
     findings.extend(access::run_checks(inputs));

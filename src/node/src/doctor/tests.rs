@@ -82,6 +82,15 @@ const GOOD: &[(&str, &str)] = &[
         "proc/meminfo",
         "MemTotal: 16000000 kB\nMemAvailable: 8000000 kB\n",
     ),
+    (
+        "proc/self/cgroup",
+        "4:cpu,cpuacct:/slice/broker\n0::/slice/broker\n",
+    ),
+    (
+        "proc/self/net/unix",
+        "Num RefCount Protocol Flags Type St Inode Path\n",
+    ),
+    ("proc/sys/net/core/netdev_max_backlog", "1000\n"),
     ("proc/swaps", "Filename Type Size Used Priority\n"),
     (
         "sys/kernel/mm/transparent_hugepage/enabled",
@@ -114,6 +123,7 @@ impl FakeHost {
             root: tempfile::tempdir().unwrap(),
             inputs: CheckInputs {
                 data_dir: PathBuf::from("/data/tailwater"),
+                directory_id: 7,
                 wal_dir: None,
                 staging_dir: PathBuf::from("/dev/shm"),
                 wal_bytes: 256 << 20,
@@ -121,6 +131,7 @@ impl FakeHost {
                 reserve_bytes: 1 << 30,
                 cpus: vec![0, 1],
                 is_pinned: true,
+                allows_pinning: true,
                 poll: PollMode::Park,
                 engine: None,
                 napi_busy_poll_us: None,
@@ -157,6 +168,11 @@ impl FakeHost {
 
     fn findings_of(&self) -> Vec<Finding> {
         run_checks(&System::at(self.root.path()), &self.inputs, &self.probes)
+    }
+
+    fn finding(&self, check: &str) -> Finding {
+        let mut findings = self.findings_of().into_iter();
+        findings.find(|finding| finding.check == check).unwrap()
     }
 
     /// Returns the checks whose status is not ok.
@@ -486,7 +502,7 @@ fn advice_includes_fix_and_reason() {
         "1 shard on CPUs 1, data at /data/tailwater",
         "advice       disk interrupts    vda on CPUs 0; shards on 1",
         "               fix              try --cpus 0 for the shard with the most writes",
-        "18 ok, 2 advice, 0 problem, 0 not readable",
+        "20 ok, 2 advice, 0 problem, 0 not readable",
     ] {
         assert!(
             text.lines().any(|failed_checks| failed_checks == line),
@@ -505,4 +521,95 @@ fn advice_includes_fix_and_reason() {
             .contains("echo 0,2,3 > /proc/irq/")
     );
     assert_eq!(of("kernel")["observed"], "6.8.0-41-generic");
+}
+
+#[test]
+fn cpu_quota_is_compared_with_what_the_shards_can_use() {
+    let adaptive = PollMode::Adaptive {
+        spin: std::time::Duration::from_micros(50),
+    };
+    let stop_polling = "use --poll park, or raise the quota above 2 CPUs";
+    let cases = [
+        (PollMode::Spin, 50_000, stop_polling),
+        (PollMode::Spin, 200_000, stop_polling),
+        (PollMode::Spin, 250_000, ""),
+        (adaptive, 150_000, stop_polling),
+        (adaptive, 200_000, ""),
+        (PollMode::Park, 150_000, ""),
+        (
+            PollMode::Park,
+            50_000,
+            "use --shards 1, or raise the quota to 2 CPUs",
+        ),
+    ];
+
+    for (poll, quota_us, fix) in cases {
+        for cgroup in ["slice", "slice/broker"] {
+            let v2 = vec![(format!("{cgroup}/cpu.max"), format!("{quota_us} 100000"))];
+            let v1 = vec![
+                (
+                    format!("cpu/{cgroup}/cpu.cfs_quota_us"),
+                    quota_us.to_string(),
+                ),
+                (
+                    format!("cpu/{cgroup}/cpu.cfs_period_us"),
+                    "100000".to_owned(),
+                ),
+            ];
+            for files in [v1, v2] {
+                let mut host = FakeHost::good();
+                host.inputs.poll = poll;
+                for (path, text) in &files {
+                    write(host.root.path(), &format!("sys/fs/cgroup/{path}"), text);
+                }
+
+                let finding = host.finding("CPU quota");
+                assert_eq!(finding.change, fix, "{poll:?} {files:?}");
+                assert_eq!(finding.status == CheckStatus::Ok, fix.is_empty());
+            }
+        }
+    }
+}
+
+#[test]
+fn quota_that_covers_the_cpuset_allows_spinning() {
+    let mut host = FakeHost::good();
+    host.inputs.poll = PollMode::Spin;
+    let root = host.root.path();
+    write(root, "proc/self/status", "Cpus_allowed_list:\t0-1\n");
+    write(root, "sys/fs/cgroup/slice/cpu.max", "200000 100000");
+    assert_eq!(host.finding("CPU quota").status, CheckStatus::Ok);
+}
+
+#[test]
+fn only_another_brokers_claim_on_a_shards_cpu_is_reported() {
+    let finding = |directory, cpu| {
+        let host = FakeHost::good();
+        let claim = cpu_claims::Claim {
+            process: 1,
+            directory,
+            shard: 0,
+            cpu,
+        };
+        let line = format!("0: 2 0 0 2 1 9 @{}\n", claim.name());
+        write(host.root.path(), "proc/self/net/unix", &line);
+        host.finding("other brokers")
+    };
+
+    let shared = finding(8, 1);
+    assert_eq!(shared.status, CheckStatus::Advice);
+    assert_eq!(shared.observed, "another broker is pinned to CPUs 1");
+    assert_eq!(shared.change, "use --cpus 0,2");
+    assert_eq!(finding(8, 2).status, CheckStatus::Ok);
+    assert_eq!(finding(7, 1).status, CheckStatus::Ok, "its own claim");
+}
+
+#[test]
+fn container_does_not_report_that_it_has_no_neighbors() {
+    let host = FakeHost::good();
+    fs::remove_dir_all(host.root.path().join("proc/sys/net")).unwrap();
+    assert_eq!(
+        host.failed_checks(),
+        [("other brokers", CheckStatus::NotReadable)]
+    );
 }

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use tailwater_client::AdminListener;
 use tracing::level_filters::LevelFilter;
 
+use crate::RuntimeStatus;
+
 /// The facilities of the process that runs a server.
 #[derive(Debug, Clone, Default)]
 pub struct ProcessHandles {
@@ -15,6 +17,8 @@ pub struct ProcessHandles {
     /// The log levels. They are `None` if the broker is embedded in another program, because that
     /// program owns the log.
     pub loggers: Option<Arc<dyn Loggers>>,
+    /// How the shards run. The server replaces this value when it starts.
+    pub runtime: RuntimeStatus,
 }
 
 /// The log levels of a process, which clients read and change as `BROKER_LOGGER` configs (KIP-412).

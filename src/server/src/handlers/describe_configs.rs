@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use tailwater_broker::{BrokerError, CompletedMove, ResponseBudget};
-use tailwater_client::{AdminListener, ShardMove, TopicShards, split_config_value};
+use tailwater_client::{AdminListener, BrokerRuntime, ShardMove, TopicShards, split_config_value};
 use tailwater_metadata::balancer::BalancerStatus;
 use tailwater_metadata::config::{
     BrokerProblem, ConfigEntry, ConfigQuery, ConfigResource, ConfigSource, ConfigType,
@@ -150,6 +150,8 @@ async fn status_entries(
     } else if requests_only(query, ResourceKind::Broker, AdminListener::CONFIG) {
         let admin = shard.process.admin.as_ref();
         Vec::from_iter(admin.map(|listener| read_only(AdminListener::CONFIG, listener.to_string())))
+    } else if requests_only(query, ResourceKind::Broker, BrokerRuntime::CONFIG) {
+        Vec::from_iter(broker_runtime(shard))
     } else {
         return None;
     };
@@ -246,6 +248,13 @@ async fn broker_problems(shard: &Shard) -> ConfigEntry {
     let problems = shard.broker.problems().await;
     let names = Vec::from_iter(problems.into_iter().map(BrokerProblem::name));
     read_only(BrokerProblem::CONFIG, names.join(","))
+}
+
+/// Returns the present engine, shards, CPUs and poll mode.
+fn broker_runtime(shard: &Shard) -> Option<ConfigEntry> {
+    let runtime = shard.process.runtime.current()?;
+    let json = serde_json::to_string(&runtime).expect("the description is plain data");
+    Some(read_only(BrokerRuntime::CONFIG, json))
 }
 
 fn read_only(name: &str, value: String) -> ConfigEntry {

@@ -23,6 +23,7 @@ use crate::lifecycle::server_context::ServerContext;
 use crate::lifecycle::staging_probe;
 use crate::memory::plan::MemoryPlan;
 use crate::observability::metrics_collector::MetricsCollector;
+use crate::observability::runtime_status::RuntimeStatus;
 use crate::observability::shard_query::ShardQueries;
 
 /// The entry point for starting a server.
@@ -81,6 +82,8 @@ impl Server {
         }
 
         // Take the handles that outlive startup before the context moves into the shards.
+        let runtime = RuntimeStatus::default();
+        config.process.runtime = runtime.clone();
         let (context, started) = ServerContext::new(config)?;
         let shutdown = context.shutdown();
         let shard_queries = context.shard_queries.clone();
@@ -93,13 +96,14 @@ impl Server {
         let node_status = context.node_status();
 
         let main = move |me| Arc::clone(&context).run(me);
-        let running = tailwater_shards::run(run, main).map_err(|error| {
+        let running = tailwater_shards::run(run.clone(), main).map_err(|error| {
             let mut message = error.to_string();
             if error.is_engine_specific() {
                 message += &format!("; to enable the engine: {}", error.remedy());
             }
             StartError::Engine(message)
         })?;
+        runtime.set(running.engine(), &run);
 
         // The channel disconnects without a result if shard 0 exits.
         match started.recv() {
@@ -112,6 +116,7 @@ impl Server {
                     metrics_collector,
                     links,
                     node_status,
+                    runtime,
                     running,
                 })
             }
@@ -332,6 +337,7 @@ pub struct RunningServer {
     metrics_collector: MetricsCollector,
     links: Arc<Links>,
     node_status: Option<Arc<NodeStatus>>,
+    runtime: RuntimeStatus,
     running: Running,
 }
 
@@ -350,6 +356,11 @@ impl RunningServer {
     /// Returns the I/O engine in use.
     pub fn engine(&self) -> Engine {
         self.running.engine()
+    }
+
+    /// Returns the handle that reports the present engine, shards, CPUs and poll mode.
+    pub fn runtime(&self) -> RuntimeStatus {
+        self.runtime.clone()
     }
 
     /// Returns the engines that automatic selection passed over, in order of preference.

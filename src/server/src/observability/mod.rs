@@ -11,6 +11,7 @@ pub(crate) mod metrics_collector;
 pub(crate) mod quota_series;
 pub(crate) mod request_errors;
 pub(crate) mod request_stages;
+pub(crate) mod runtime_status;
 pub(crate) mod series_limits;
 pub(crate) mod shard_query;
 pub(crate) mod shard_report;

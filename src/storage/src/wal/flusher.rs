@@ -338,6 +338,9 @@ impl Wal {
             if !self.placement_state.starved.replace(true) {
                 count(Counter::BackpressureWalFile);
             }
+            if self.ring.borrow().is_full() {
+                self.placement_state.was_full.set(true);
+            }
             self.signals.starving.notify_all();
             self.signals.preallocate.notify_one();
             self.signals.needs_segment_flush.notify_one();

@@ -185,6 +185,8 @@ struct PlacementState {
     full_disk_exempt_upto: Cell<u64>,
     /// Whether the next pending batch is blocked because the WAL files have no space for it.
     starved: Cell<bool>,
+    /// Whether a batch has found the WAL full since [`Wal::take_was_full`] was last called.
+    was_full: Cell<bool>,
 }
 
 /// The configured limits, adjusted to fit each other and the WAL file size.

@@ -87,6 +87,12 @@ impl Wal {
         self.placement_state.starved.get()
     }
 
+    /// Returns whether appends have waited for a full WAL since the previous call, or still do.
+    pub(crate) fn take_was_full(&self) -> bool {
+        let was_full = self.placement_state.was_full.take();
+        was_full || (self.is_starved() && self.ring.borrow().is_full())
+    }
+
     /// Returns the demand for zero-filling the next WAL file, with `left` bytes to go. Appends
     /// block if that file is not ready in time. `room_at_start` is the number of bytes that could
     /// still be appended at `began`, when filling started.

@@ -268,6 +268,12 @@ impl Ring {
         existing.saturating_add(creatable)
     }
 
+    /// Returns whether appends can get another file only by freeing one. Otherwise an append that
+    /// has no place merely waits for a file that is being prepared.
+    pub(crate) fn is_full(&self) -> bool {
+        self.in_use.len() > 1 && self.spare() <= RESERVED_FILES
+    }
+
     /// Returns whether another file may be created.
     fn can_grow(&self) -> bool {
         // If the WAL has only one file, a second may be created from the disk reserve, because the

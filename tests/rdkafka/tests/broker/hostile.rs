@@ -12,7 +12,7 @@ use tailwater_record::{Codec, Compression};
 
 use crate::common::clients::{Admin, EPOCH_MS, Producer, Record, consumer};
 use crate::common::raw::{self, Numbers};
-use crate::common::{Broker, DEADLINE, Options, eventually, lines_without_stall_warnings, scratch};
+use crate::common::{Broker, DEADLINE, Options, eventually, lines_without_cpu_warnings, scratch};
 
 const MIB: u64 = 1 << 20;
 
@@ -606,7 +606,7 @@ fn logs_one_debug_line_per_invalid_connection() {
     assert_eq!(bad_ports.iter().map(lines_of).collect::<Vec<_>>(), [1; 20]);
     assert_eq!(good_ports.iter().map(lines_of).collect::<Vec<_>>(), [0; 10]);
     let output = fs::read_to_string(&log).expect("a log");
-    for line in lines_without_stall_warnings(&output) {
+    for line in lines_without_cpu_warnings(&output) {
         for loud in [" WARN ", "ERROR", "panicked", "\u{1b}"] {
             assert!(!line.contains(loud), "{loud:?} in {line}");
         }

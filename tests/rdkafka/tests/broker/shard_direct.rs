@@ -14,7 +14,7 @@ use rustix::process::{Signal, kill_process};
 
 use crate::common::clients::{Admin, Producer, Record, read};
 use crate::common::{
-    Broker, DEADLINE, Options, counted, eventually, lines_without_stall_warnings, scratch,
+    Broker, DEADLINE, Options, counted, eventually, lines_without_cpu_warnings, scratch,
 };
 
 const PARTITIONS: i32 = 9;
@@ -167,7 +167,7 @@ fn rejects_invalid_shard_direct_settings() {
         }
         let (status, output) = options.refused();
         assert!(!status.success());
-        assert_eq!(lines_without_stall_warnings(&output).len(), 1, "{output}");
+        assert_eq!(lines_without_cpu_warnings(&output).len(), 1, "{output}");
         for word in says {
             assert!(output.contains(word), "{word:?} is missing in: {output}");
         }

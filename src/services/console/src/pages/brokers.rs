@@ -1,4 +1,4 @@
-//! The console's pages for brokers. [`list`] shows all brokers with their disks, shards,
+//! The console's pages for brokers. [`list`] shows all brokers with their disks, runtimes, shards,
 //! reassignments and the KRaft quorum, and [`detail`] shows one broker's configuration.
 //!
 //! A *shard* is one of a Tailwater broker's per-core threads. Shard data comes from each broker's
@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
 use maud::{Markup, html};
-use tailwater_client::{Broker, Cluster, TopicPartition};
+use tailwater_client::{Broker, BrokerRuntime, Cluster, TopicPartition};
 
 use super::configs;
 use super::shard_moves::moves_card;
@@ -133,6 +133,7 @@ impl Brokers {
 
 pub(super) async fn list(cx: &mut Context) -> Result<Page> {
     let brokers = Brokers::load(&mut cx.client).await?;
+    let runtimes = Box::pin(runtimes_card(cx, &brokers)).await;
     let shards = or_problem(shards(cx).await);
     let reassignments = or_problem(reassignments(cx).await);
 
@@ -150,12 +151,58 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
 
     let body = html! {
         section.card { (brokers.table(&cx.location)) }
+        @if let Some(runtimes) = runtimes { (runtimes) }
         (card("Shards", "one thread each, with its own connections and partitions", &shards))
         @if let Some(moves) = moves { (moves) }
         (card("Reassignments", "", &reassignments))
         @if let Some(quorum) = quorum { (card("Metadata quorum", "", &quorum)) }
     };
     Ok(Page::new("Brokers", body))
+}
+
+/// Renders each broker's engine, shards, CPUs and poll mode. Returns `None` if no broker has any to
+/// report, as in Apache Kafka.
+async fn runtimes_card(cx: &mut Context, brokers: &Brokers) -> Option<Markup> {
+    let mut rows = Vec::new();
+    let mut errors = Vec::new();
+    // Ask only the brokers that have just responded, so that a hung broker delays the page only
+    // once.
+    for &id in brokers.disks.keys() {
+        match cx.client.broker_runtime(id).await {
+            Ok(Some(runtime)) => rows.push(vec![
+                Cell::id(id.into(), Some(&Location::broker(id))),
+                Cell::text(&runtime.engine),
+                Cell::count(runtime.shards),
+                Cell::text(&runtime.cpu_list()),
+                Cell::text(&poll_mode(&runtime)),
+            ]),
+            Ok(None) => {}
+            Err(error) => errors.push(error),
+        }
+    }
+    if rows.is_empty() && errors.is_empty() {
+        return None;
+    }
+
+    let table = Table {
+        id: "runtimes",
+        columns: &["Broker", "Engine", "Shards", "CPUs", "Poll mode"],
+        order: "Broker",
+        if_empty: "No broker has reported its runtime.",
+    };
+    let body = html! {
+        (table.render(&cx.location, rows))
+        @for error in &errors { p.banner.warning { (error) } }
+    };
+    Some(card("Runtime", "", &body))
+}
+
+/// Formats the poll mode, with the spin time if the mode has one.
+fn poll_mode(runtime: &BrokerRuntime) -> String {
+    match runtime.spin_us {
+        Some(spin_us) => format!("{}, {spin_us} µs", runtime.poll),
+        None => runtime.poll.clone(),
+    }
 }
 
 /// Renders the shards of all brokers, with a warning for each admin API that fails.
@@ -256,8 +303,9 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let disk = kafka::disk(&mut cx.client, id).await.ok();
     let configs = or_problem(configs::of_broker(cx, id).await);
     let is_in_maintenance = kafka::is_in_maintenance(&mut cx.client, id).await;
+    let runtime = cx.client.broker_runtime(id).await.ok().flatten();
 
-    let summary = stats(&[
+    let mut summary = vec![
         ("Address", broker.addr.to_string()),
         (
             "Rack",
@@ -271,7 +319,16 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
             "Disk used",
             format::or_unknown(disk.as_ref().and_then(Disk::used_ratio), format::percent),
         ),
-    ]);
+    ];
+    if let Some(runtime) = runtime {
+        summary.extend([
+            ("Engine", runtime.engine.clone()),
+            ("Shards", runtime.shards.to_string()),
+            ("CPUs", runtime.cpu_list()),
+            ("Poll mode", poll_mode(&runtime)),
+        ]);
+    }
+
     Ok(Page::new(
         &format!("Broker {id}"),
         html! {
@@ -280,7 +337,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
                     "This broker is in maintenance. It leads only the partitions that no other broker can."
                 }
             }
-            (summary)
+            (stats(&summary))
             (card("Configuration", "", &configs))
         },
     ))
