@@ -61,6 +61,13 @@ fn memory_limit(root: &Path, proc_cgroup: &Path) -> Option<u64> {
         .min()
 }
 
+/// Returns the directories of this process's cgroup and its ancestors, innermost first: those of
+/// cgroup v2, and those of `controller` in cgroup v1. They need not exist.
+pub fn own_cgroup_dirs(controller: &str) -> Vec<PathBuf> {
+    let membership = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    cgroup_dirs(Path::new("/sys/fs/cgroup"), &membership, controller)
+}
+
 /// Returns the cgroup directories whose limits on `controller` apply, given the contents of
 /// /proc/self/cgroup.
 fn cgroup_dirs(root: &Path, membership: &str, controller: &str) -> Vec<PathBuf> {

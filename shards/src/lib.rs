@@ -67,7 +67,9 @@ pub use buf::{
 pub use busy_time::BusyTime;
 pub use context::{in_shard, shard, shard_count, shard_local};
 pub use counters::{Counter, Counters, count, count_many, counters};
-pub use cpus::{cgroup_cpu_quota, cgroup_memory_bytes, default_shards, usable_cpus};
+pub use cpus::{
+    cgroup_cpu_quota, cgroup_memory_bytes, default_shards, own_cgroup_dirs, usable_cpus,
+};
 pub use embedded::Failure;
 pub use fatal::fatal;
 pub use file::{DsyncFile, File, OpenOptions};
@@ -92,7 +94,8 @@ pub use probe::{
 };
 pub use shutdown::Shutdown;
 pub use slow_requests::{
-    KeptRequests, SlowRequest, SlowRequestLog, TracePolicy, TracedRequests, is_slow, record_slow,
+    Capture, KeptRequests, SlowRequest, SlowRequestLog, TracePolicy, TracedRequests, is_slow,
+    record_slow,
 };
 pub use staging::StagingMemory;
 pub use tailwater_mutant as mutant;

@@ -9,13 +9,16 @@
 //! and the last [`EXPLAINED_MAX`] requests of clients that asked for a latency breakdown of every
 //! request. With a [`TracePolicy`], up to [`TRACED_MAX`] requests also wait for an exporter.
 //! Further requests are counted and dropped.
+//!
+//! While a [`Capture`] runs, every request counts as slow, so that the capture can add those that
+//! it selects to a histogram.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::latency::StageTimes;
+use crate::latency::{Snapshot, StageTimes};
 use crate::time::{Instant, now, wall_clock_ms};
 use crate::{ShardId, context};
 
@@ -55,6 +58,56 @@ pub struct TracePolicy {
     pub sample_interval: Option<Duration>,
 }
 
+/// A function that selects the requests of a [`Capture`]. It runs on the shards for each request.
+type RequestFilter = Arc<dyn Fn(&SlowRequest) -> bool + Send + Sync>;
+
+/// One shard's part of a [`Capture`].
+struct ShardCapture {
+    filter: RequestFilter,
+    requests: Snapshot,
+}
+
+impl std::fmt::Debug for ShardCapture {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ShardCapture").finish_non_exhaustive()
+    }
+}
+
+/// A running measurement of selected requests, from [`SlowRequestLog::capture`]. Dropping it ends
+/// the measurement.
+pub struct Capture {
+    log: SlowRequestLog,
+    /// The filter, whose address identifies the capture in each shard's list.
+    filter: RequestFilter,
+}
+
+impl Capture {
+    /// Ends the measurement, and returns the selected requests of `shards`.
+    pub fn finish(self, shards: &[ShardId]) -> Snapshot {
+        let mut requests = Snapshot::empty();
+        for shard in shards {
+            if let Some(capture) = self.log.row(*shard).end_capture(&self.filter) {
+                requests.merge(&capture.requests);
+            }
+        }
+        requests
+    }
+}
+
+impl Drop for Capture {
+    fn drop(&mut self) {
+        for row in self.log.rows.iter() {
+            row.end_capture(&self.filter);
+        }
+    }
+}
+
+impl std::fmt::Debug for Capture {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Capture").finish_non_exhaustive()
+    }
+}
+
 /// One shard's retained requests. The two atomics combine the conditions of the list of slowest
 /// requests and of the [`TracePolicy`], so that tracing adds no work to a request that is not
 /// selected.
@@ -83,6 +136,7 @@ struct RetainedRequests {
     /// The requests that wait for the trace exporter.
     traced: Vec<SlowRequest>,
     traces_dropped: u64,
+    captures: Vec<ShardCapture>,
 }
 
 impl RetainedRequests {
@@ -197,6 +251,30 @@ impl SlowRequestLog {
         }
     }
 
+    /// Starts to measure the requests that `filter` selects among those that are passed to
+    /// [`record_slow`]. A capture takes about 60 KiB per shard and slows every request, so the
+    /// caller must limit their number and duration.
+    pub fn capture(
+        &self,
+        filter: impl Fn(&SlowRequest) -> bool + Send + Sync + 'static,
+    ) -> Capture {
+        let filter: RequestFilter = Arc::new(filter);
+        for row in self.rows.iter() {
+            let capture = ShardCapture {
+                filter: Arc::clone(&filter),
+                requests: Snapshot::empty(),
+            };
+            let mut kept = row.kept.lock().unwrap_or_else(PoisonError::into_inner);
+            kept.captures.push(capture);
+            row.publish_conditions(&kept);
+        }
+
+        Capture {
+            log: self.clone(),
+            filter,
+        }
+    }
+
     fn row(&self, shard: ShardId) -> &Row {
         &self.rows[usize::from(shard.0)]
     }
@@ -214,6 +292,12 @@ impl Row {
             return;
         };
 
+        for capture in &mut kept.captures {
+            if (capture.filter)(&slow) {
+                capture.requests.record(&slow.times);
+            }
+        }
+
         let at = now();
         kept.trace(&slow, at);
         if explains {
@@ -224,6 +308,17 @@ impl Row {
         }
 
         self.publish_conditions(&kept);
+    }
+
+    /// Removes and returns the capture that has `filter`.
+    fn end_capture(&self, filter: &RequestFilter) -> Option<ShardCapture> {
+        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut captures = kept.captures.iter();
+        let index = captures.position(|capture| Arc::ptr_eq(&capture.filter, filter))?;
+
+        let capture = kept.captures.remove(index);
+        self.publish_conditions(&kept);
+        Some(capture)
     }
 
     /// Updates the two atomics that [`Row::is_slow`] reads.
@@ -241,6 +336,10 @@ impl Row {
             }
         }
 
+        if !kept.captures.is_empty() {
+            record_next_from_ns = 0;
+        }
+
         self.latency_threshold_ns
             .store(latency_threshold_ns, Ordering::Relaxed);
         self.record_next_from_ns
@@ -249,7 +348,7 @@ impl Row {
 }
 
 /// Returns whether a request that took `nanos` is among the current shard's slowest, or is selected
-/// for tracing.
+/// for tracing, or whether a [`Capture`] is running.
 pub fn is_slow(nanos: u64, at: Instant) -> bool {
     context::with(|context| context.metrics.slowest.row(context.id).is_slow(nanos, at))
 }

@@ -300,6 +300,21 @@ impl Snapshot {
         &self.stages[stage as usize]
     }
 
+    /// Adds one request.
+    pub fn record(&mut self, times: &StageTimes) {
+        let bucket = bucket_of(times.total());
+        self.totals[bucket] += 1;
+
+        for stage in Stage::ALL {
+            if let Some(nanos) = times.of(*stage) {
+                self.stages_of_totals[bucket][*stage as usize] += nanos;
+                let histogram = &mut self.stages[*stage as usize];
+                histogram.counts[bucket_of(nanos)] += 1;
+                histogram.sum_ns += nanos;
+            }
+        }
+    }
+
     /// Adds another shard's snapshot of the same request kind.
     pub fn merge(&mut self, other: &Snapshot) {
         merge(&mut self.totals, &other.totals);

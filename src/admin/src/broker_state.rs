@@ -19,10 +19,12 @@ use tailwater_shards::{ShardId, ShardMetrics};
 
 use crate::budget::ErrorBudget;
 use crate::history::History;
-use crate::limits::{METRICS_AGE_MAX, STALLED_SAMPLES_NOT_READY, STALLED_SAMPLES_UNHEALTHY};
+use crate::limits::{
+    METRICS_AGE_MAX, SELECTIONS_MAX, STALLED_SAMPLES_NOT_READY, STALLED_SAMPLES_UNHEALTHY,
+};
 use crate::otlp::OtlpCounters;
 use crate::pressure::{Pressure, ShortageSampler};
-use crate::{MetricFamily, NodeDescription, metrics};
+use crate::{MetricFamily, NodeDescription, Volume, metrics};
 
 /// State shared between the admin thread and the broker's startup and shutdown code.
 #[derive(Debug)]
@@ -35,6 +37,10 @@ pub(crate) struct BrokerState {
     /// The counters of the OTLP exporter, if it is enabled.
     pub(crate) otlp: OnceLock<Arc<OtlpCounters>>,
     views: OnceLock<BrokerViews>,
+    /// The block devices that hold the broker's files.
+    pub(crate) volumes: OnceLock<Vec<Volume>>,
+    /// One permit for each measurement of a topic or client that may run.
+    pub(crate) selection_permits: Semaphore,
     is_stopping: AtomicBool,
     /// Held by the thread that renders `/metrics`.
     pub(crate) scrape_permit: Arc<Semaphore>,
@@ -91,9 +97,7 @@ pub(crate) struct ServingState {
     pub(crate) log_shards: u16,
     /// Request latency history.
     pub(crate) history: History,
-    /// The time at which the broker began serving.
-    pub(crate) began: Instant,
-    /// How long the broker has been short of CPU time or quota, for `/v1/diagnosis`.
+    /// The shortages of the history's open interval, for `/v1/diagnosis`.
     pub(crate) pressure: Pressure,
     /// Per shard, the busy fraction of the last second, in millionths.
     utilization: Box<[AtomicU64]>,
@@ -124,6 +128,8 @@ impl BrokerState {
             console_url: OnceLock::new(),
             otlp: OnceLock::new(),
             views: OnceLock::new(),
+            volumes: OnceLock::new(),
+            selection_permits: Semaphore::new(SELECTIONS_MAX),
             is_stopping: AtomicBool::new(false),
             scrape_permit: Arc::new(Semaphore::new(1)),
             cached_metrics: Mutex::default(),
@@ -163,6 +169,11 @@ impl BrokerState {
         self.views.get()
     }
 
+    /// Returns the block devices that hold the broker's files, as far as they are known.
+    pub(crate) fn volumes(&self) -> &[Volume] {
+        self.volumes.get().map_or(&[], Vec::as_slice)
+    }
+
     /// Sets the listing callbacks.
     pub(crate) fn set_views(&self, views: BrokerViews) {
         let _first = self.views.set(views);
@@ -189,7 +200,6 @@ impl BrokerState {
             metrics,
             log_shards,
             history: History::default(),
-            began: Instant::now(),
             pressure: Pressure::default(),
             utilization,
             stalled_samples: (0..shards).map(|_| AtomicU32::new(0)).collect(),
@@ -264,7 +274,6 @@ impl ShardSampler {
             return;
         };
         let now = Instant::now();
-        serving.history.sample(serving, now);
 
         // Utilization and shortages describe the interval since the previous sample.
         let busy_times: Vec<_> = serving
@@ -274,11 +283,12 @@ impl ShardSampler {
         if let Some(sampled_at) = self.sampled_at {
             let interval = now.duration_since(sampled_at);
             self.publish_utilization(serving, &busy_times, interval);
-            self.shortages.sample(serving, interval);
+            self.shortages.sample(serving, state.volumes(), interval);
         }
         self.sampled_at = Some(now);
         self.busy_times = busy_times;
 
+        serving.history.sample(serving, now);
         self.sample_budget(serving, now);
         self.sample_stalls(serving);
     }

@@ -5,7 +5,8 @@
 //! pair of shard and API is a *series*. The admin thread calls [`History::sample`] every second. At
 //! the end of each [`HISTORY_INTERVAL`], that stores how much each series has grown, which takes no
 //! work on the shards. A query then merges the intervals that it needs. Each interval also notes
-//! the *shortages*: how long each resource, such as a disk, had been exhausted.
+//! the *shortages*: how long each resource, such as a disk, was exhausted in it. A closed interval
+//! updates the [`Baseline`] of each API that had requests.
 //!
 //! The oldest intervals are dropped when they are older than [`HISTORY_MAX`] or the history uses
 //! more memory than [`HISTORY_BYTES_MAX`]. Query results state the period that they cover.
@@ -17,9 +18,10 @@ use std::time::{Duration, Instant};
 use tailwater_shards::{Counter, Histogram, PackedSnapshot, ShardId, Snapshot};
 use tailwater_wire::ApiKey;
 
+use crate::baseline::Baseline;
 use crate::broker_state::ServingState;
 use crate::limits::{HISTORY_BYTES_MAX, HISTORY_INTERVAL, HISTORY_MAX};
-use crate::pressure::Shortages;
+use crate::shortage::Shortages;
 
 /// The shard and the API that a histogram belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,19 +40,20 @@ struct HistoryState {
     /// The intervals, oldest first. The last one is still open, and gets its counts when it is
     /// closed.
     intervals: VecDeque<Interval>,
-    /// The memory that the intervals' histograms use.
+    /// The memory that the intervals' histograms and shortages use.
     bytes: usize,
     /// The cumulative histograms at the end of the last completed interval.
     last: BTreeMap<SeriesKey, Snapshot>,
     /// The totals of [`EVENTS`] at the end of the last completed interval.
     last_events: Vec<u64>,
+    /// The usual latency of each API, by its histogram index.
+    baselines: BTreeMap<usize, Baseline>,
 }
 
 #[derive(Debug)]
 struct Interval {
     began: Instant,
-    /// The shortages since startup, as of the beginning of this interval.
-    shortages_before: Shortages,
+    shortages: Shortages,
     /// The requests that completed in this interval, for each series that had any.
     added: Vec<(SeriesKey, PackedSnapshot)>,
     /// The count of each of [`EVENTS`] in this interval.
@@ -58,12 +61,27 @@ struct Interval {
 }
 
 impl Interval {
-    fn new(serving: &ServingState, began: Instant) -> Self {
+    fn new(began: Instant) -> Self {
         Self {
             began,
-            shortages_before: serving.pressure.totals(&serving.metrics),
+            shortages: Shortages::default(),
             added: Vec::new(),
             events: vec![0; EVENTS.len()],
+        }
+    }
+
+    /// Returns the memory that the histograms and the shortages use.
+    fn bytes(&self) -> usize {
+        let histograms: usize = self.added.iter().map(|(_, packed)| packed.bytes()).sum();
+        histograms + self.shortages.bytes()
+    }
+
+    /// Adds the requests of one kind on `shards` to `requests`.
+    fn merge_into(&self, requests: &mut Snapshot, kind: usize, shards: &[ShardId]) {
+        for (key, packed) in &self.added {
+            if key.kind == kind && shards.contains(&key.shard) {
+                requests.merge(&packed.unpacked());
+            }
         }
     }
 }
@@ -81,9 +99,39 @@ pub(crate) struct ChartPoint {
     pub(crate) events: Vec<u64>,
 }
 
-fn bytes_of(added: &[(SeriesKey, PackedSnapshot)]) -> usize {
-    added.iter().map(|(_, packed)| packed.bytes()).sum()
+/// One API's requests and the broker's shortages in each interval of a period.
+#[derive(Debug, Default)]
+pub(crate) struct Timeline {
+    /// The intervals, oldest first. The last one ends now.
+    pub(crate) intervals: Vec<TimelineInterval>,
+    /// The API's usual latency on all shards, once it has had enough requests.
+    pub(crate) baseline: Option<Snapshot>,
+    /// For how long the API's latency has been far above the baseline, if it was in the last closed
+    /// interval with requests. This can be longer than the period.
+    pub(crate) raised_for: Option<Duration>,
 }
+
+impl Timeline {
+    /// Returns the length of the period.
+    pub(crate) fn length(&self) -> Duration {
+        let first = self.intervals.first();
+        first.map_or(Duration::ZERO, |first| first.ago)
+    }
+}
+
+/// One interval of a [`Timeline`].
+#[derive(Debug, Default)]
+pub(crate) struct TimelineInterval {
+    /// Time since the interval began.
+    pub(crate) ago: Duration,
+    pub(crate) lasted: Duration,
+    pub(crate) requests: PackedSnapshot,
+    pub(crate) shortages: Shortages,
+}
+
+/// A [`Timeline`] counts the open interval as a part of the previous one until it is this old. The
+/// percentiles of a shorter interval would depend on single requests.
+const OPEN_INTERVAL_MIN: Duration = Duration::from_secs(3);
 
 /// Returns the histogram index of an API.
 pub(crate) fn kind_of(api: ApiKey) -> Option<usize> {
@@ -92,8 +140,8 @@ pub(crate) fn kind_of(api: ApiKey) -> Option<usize> {
 
 impl HistoryState {
     /// Stores in the open interval what the histograms and the counters have gained since it began.
-    fn close_interval(&mut self, serving: &ServingState) {
-        let added = self.take_added_requests(serving);
+    fn close_interval(&mut self, serving: &ServingState, began: Instant) {
+        let added = self.take_added_requests(serving, began);
 
         let counters = &serving.metrics.counters;
         let total_of = |event| {
@@ -105,17 +153,24 @@ impl HistoryState {
         let events: Vec<u64> = EVENTS.map(total_of).to_vec();
 
         if let Some(closing) = self.intervals.back_mut() {
-            self.bytes += bytes_of(&added);
             closing.added = added;
+            closing.shortages = serving.pressure.take();
+            self.bytes += closing.bytes();
             let totals = events.iter().zip(&self.last_events);
             closing.events = totals.map(|(now, then)| now - then).collect();
         }
         self.last_events = events;
     }
 
-    /// Returns the requests that each series has gained since the previous call.
-    fn take_added_requests(&mut self, serving: &ServingState) -> Vec<(SeriesKey, PackedSnapshot)> {
+    /// Returns the requests that each series has gained since the previous call, which was at
+    /// `began`, and updates the baselines with them.
+    fn take_added_requests(
+        &mut self,
+        serving: &ServingState,
+        began: Instant,
+    ) -> Vec<(SeriesKey, PackedSnapshot)> {
         let mut added = Vec::new();
+        let mut of_all_shards: BTreeMap<usize, Snapshot> = BTreeMap::new();
         for shard in serving.shards() {
             for kind in ApiKey::ALL.iter().copied().filter_map(kind_of) {
                 let Some(snapshot) = serving.metrics.latencies.snapshot(shard, kind) else {
@@ -128,12 +183,48 @@ impl HistoryState {
                     None => snapshot.clone(),
                 };
                 if gained.count() > 0 {
+                    let merged = of_all_shards.entry(kind).or_insert_with(Snapshot::empty);
+                    merged.merge(&gained);
                     added.push((key, gained.packed()));
                     self.last.insert(key, snapshot);
                 }
             }
         }
+
+        for (kind, requests) in of_all_shards {
+            let baseline = self.baselines.entry(kind).or_default();
+            baseline.update(requests, began);
+        }
         added
+    }
+
+    /// Returns the requests of one kind on `shards` in the open interval, which are what the live
+    /// histograms have gained.
+    fn open_requests(&self, serving: &ServingState, kind: usize, shards: &[ShardId]) -> Snapshot {
+        let mut requests = Snapshot::empty();
+        for &shard in shards {
+            let Some(live) = serving.metrics.latencies.snapshot(shard, kind) else {
+                continue;
+            };
+            let gained = match self.last.get(&SeriesKey { shard, kind }) {
+                Some(last) => live.since(last),
+                None => live,
+            };
+            requests.merge(&gained);
+        }
+        requests
+    }
+
+    /// Returns the intervals that overlap the most recent period of length `last`, oldest first.
+    fn overlapping(&self, last: Duration, now: Instant) -> impl Iterator<Item = &Interval> {
+        let age_max = last.min(HISTORY_MAX) + HISTORY_INTERVAL;
+        let first = self
+            .intervals
+            .partition_point(|interval| interval.began + age_max <= now);
+
+        // The open interval overlaps every period, even if it is overdue.
+        let open = self.intervals.len().saturating_sub(1);
+        self.intervals.range(first.min(open)..)
     }
 
     /// Drops the oldest intervals until the history is within its limits of memory and age.
@@ -141,7 +232,7 @@ impl HistoryState {
         while let Some(oldest) = self.intervals.front()
             && (self.bytes > HISTORY_BYTES_MAX || oldest.began + HISTORY_MAX < now)
         {
-            self.bytes -= bytes_of(&oldest.added);
+            self.bytes -= oldest.bytes();
             self.intervals.pop_front();
         }
     }
@@ -158,15 +249,16 @@ impl History {
         let Some(open) = kept.intervals.back() else {
             // Requests served before the first sample count toward the first interval.
             kept.last_events = vec![0; EVENTS.len()];
-            kept.intervals.push_back(Interval::new(serving, now));
+            kept.intervals.push_back(Interval::new(now));
             return;
         };
-        if now < open.began + HISTORY_INTERVAL {
+        let began = open.began;
+        if now < began + HISTORY_INTERVAL {
             return;
         }
 
-        kept.close_interval(serving);
-        kept.intervals.push_back(Interval::new(serving, now));
+        kept.close_interval(serving, began);
+        kept.intervals.push_back(Interval::new(now));
         kept.evict(now);
     }
 
@@ -182,66 +274,71 @@ impl History {
         let kind = kind_of(api)?;
         let kept = self.kept();
         let now = Instant::now();
-        let last = last.min(HISTORY_MAX);
 
-        // Merge the intervals that overlap the period, newest first.
-        let wanted = kept
-            .intervals
-            .iter()
-            .rev()
-            .take_while(|interval| interval.began + last + HISTORY_INTERVAL > now);
-        let mut all = Snapshot::empty();
+        let mut all = kept.open_requests(serving, kind, shards);
         let mut covered = Duration::ZERO;
-        for interval in wanted {
-            covered = now.duration_since(interval.began);
-            for (key, packed) in &interval.added {
-                if key.kind == kind && shards.contains(&key.shard) {
-                    all.merge(&packed.unpacked());
-                }
-            }
-        }
-
-        // The open interval has no counts yet, so add what the live histograms have gained.
-        for &shard in shards {
-            let Some(live) = serving.metrics.latencies.snapshot(shard, kind) else {
-                continue;
-            };
-            let gained = match kept.last.get(&SeriesKey { shard, kind }) {
-                Some(last) => live.since(last),
-                None => live,
-            };
-            all.merge(&gained);
+        for interval in kept.overlapping(last, now) {
+            covered = covered.max(now.duration_since(interval.began));
+            interval.merge_into(&mut all, kind, shards);
         }
 
         (all.count() > 0).then_some((all, covered))
     }
 
-    /// Returns the shortages in the most recent period of about length `last`, and that period's
-    /// actual length. Without `last`, the period begins at startup.
-    pub(crate) fn shortages(
+    /// Returns the requests of `api` on `shards` and the shortages, for each interval of roughly
+    /// the most recent period of length `last`.
+    pub(crate) fn timeline(
         &self,
         serving: &ServingState,
-        last: Option<Duration>,
-    ) -> (Shortages, Duration) {
-        let kept = self.kept();
-        let mut shortages = serving.pressure.totals(&serving.metrics);
-        let first = last.and_then(|last| {
-            let age_max = last.min(HISTORY_MAX) + HISTORY_INTERVAL;
-            kept.intervals
-                .iter()
-                .find(|interval| interval.began.elapsed() < age_max)
-        });
-        let Some(first) = first else {
-            return (shortages, serving.began.elapsed());
+        api: ApiKey,
+        shards: &[ShardId],
+        last: Duration,
+    ) -> Timeline {
+        let Some(kind) = kind_of(api) else {
+            return Timeline::default();
         };
+        let kept = self.kept();
+        let now = Instant::now();
 
-        // Subtract the totals at the start of the period.
-        for (shortage, before) in &first.shortages_before {
-            if let Some(total) = shortages.get_mut(shortage) {
-                *total -= *before;
-            }
+        // Start with the open interval, and go back in time.
+        let mut earlier: Vec<&Interval> = kept.overlapping(last, now).collect();
+        let mut began = earlier.pop().map_or(now, |open| open.began);
+        let mut requests = kept.open_requests(serving, kind, shards);
+        let mut shortages = serving.pressure.so_far();
+        if now < began + OPEN_INTERVAL_MIN
+            && let Some(previous) = earlier.pop()
+        {
+            began = previous.began;
+            previous.merge_into(&mut requests, kind, shards);
+            shortages.merge(&previous.shortages);
         }
-        (shortages, first.began.elapsed())
+        let mut intervals = vec![TimelineInterval {
+            ago: now.duration_since(began),
+            lasted: now.duration_since(began),
+            requests: requests.packed(),
+            shortages,
+        }];
+
+        while let Some(interval) = earlier.pop() {
+            let mut requests = Snapshot::empty();
+            interval.merge_into(&mut requests, kind, shards);
+            intervals.push(TimelineInterval {
+                ago: now.duration_since(interval.began),
+                lasted: began.duration_since(interval.began),
+                requests: requests.packed(),
+                shortages: interval.shortages.clone(),
+            });
+            began = interval.began;
+        }
+        intervals.reverse();
+
+        let baseline = kept.baselines.get(&kind);
+        let raised_since = baseline.and_then(Baseline::raised_since);
+        Timeline {
+            intervals,
+            baseline: baseline.and_then(Baseline::requests),
+            raised_for: raised_since.map(|since| now.duration_since(since)),
+        }
     }
 
     /// Returns every interval's histogram for `api`, oldest first.

@@ -335,11 +335,29 @@ async fn latency_json(
     let Some(serving) = state.serving() else {
         return (StatusCode::SERVICE_UNAVAILABLE, "starting\n").into_response();
     };
-    let query = latency::LatencyQuery::parse(query.as_deref().unwrap_or_default());
-    match query.and_then(|query| latency::response(serving, &query)) {
+    let query = match latency::LatencyQuery::parse(query.as_deref().unwrap_or_default()) {
+        Ok(query) => query,
+        Err(error) => return bad_request(&error),
+    };
+
+    let response = if let Some(selection) = &query.selection {
+        let Ok(_permit) = state.selection_permits.try_acquire() else {
+            let message = "other measurements of a topic or client are running; retry shortly\n";
+            return (StatusCode::TOO_MANY_REQUESTS, message).into_response();
+        };
+        selection.measure(serving, &query).await
+    } else {
+        latency::response(serving, &query)
+    };
+
+    match response {
         Ok(json) => page::axum_json(&json),
-        Err(message) => (StatusCode::BAD_REQUEST, format!("{message}\n")).into_response(),
+        Err(error) => bad_request(&error),
     }
+}
+
+fn bad_request(error: &latency::QueryError) -> Response {
+    (StatusCode::BAD_REQUEST, format!("{error}\n")).into_response()
 }
 
 async fn diagnosis_json(
@@ -356,9 +374,7 @@ async fn diagnosis_json(
     // started, and whether the parameters are valid.
     match run_blocking(diagnose).await {
         Some(Some(Ok(json))) => page::axum_json(&json),
-        Some(Some(Err(message))) => {
-            (StatusCode::BAD_REQUEST, format!("{message}\n")).into_response()
-        }
+        Some(Some(Err(error))) => bad_request(&error),
         Some(None) => (StatusCode::SERVICE_UNAVAILABLE, "starting\n").into_response(),
         None => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }

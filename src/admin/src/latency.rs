@@ -7,6 +7,8 @@
 //! - `percentile`: a comma-separated list. The default is 50, 99 and 99.9.
 //! - `shard`: the number of one broker thread. The default is all combined.
 //! - `last`: the period in seconds, up to an hour. The default is the time since startup.
+//! - `topic` and `client`: a topic name and a client ID. The broker keeps no history of these, so
+//!   it [measures](crate::selection) the Produce requests of the next few seconds.
 //!
 //! The stage times of a percentile are averages over the requests in that percentile's histogram
 //! bucket, whose resolution is one eighth. They therefore add up to the latency of such a request,
@@ -20,7 +22,8 @@ use tailwater_wire::ApiKey;
 
 use crate::IS_OPTIMIZED;
 use crate::broker_state::ServingState;
-use crate::limits::PERCENTILES_MAX;
+use crate::limits::{PERCENTILES_MAX, SELECTION_TIME};
+use crate::selection::Selection;
 
 const PERCENTILES_DEFAULT: &[f64] = &[50.0, 99.0, 99.9];
 
@@ -31,6 +34,7 @@ pub(crate) struct LatencyQuery {
     pub(crate) percentiles: Vec<f64>,
     shard: Option<u16>,
     pub(crate) last: Option<Duration>,
+    pub(crate) selection: Option<Selection>,
 }
 
 /// Returns Kafka's name for an API.
@@ -41,7 +45,7 @@ pub(crate) fn name_of(api: ApiKey) -> String {
 /// The reason why a query string is rejected. The message is one line.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum QueryError {
-    #[error("unknown parameter `{0}`: expected api, percentile, shard or last")]
+    #[error("unknown parameter `{0}`: expected api, percentile, shard, last, topic or client")]
     UnknownParameter(String),
     #[error("unknown API `{0}`: use a Kafka API name such as Produce")]
     UnknownApi(String),
@@ -55,6 +59,12 @@ pub(crate) enum QueryError {
     NoSuchShard(ShardId),
     #[error("invalid value `{0}` for `last`: expected a number of seconds")]
     InvalidPeriod(String),
+    #[error("a topic or client is measured from now on, so it cannot be combined with `last`")]
+    SelectionWithPeriod,
+    #[error("a topic or client can be selected only for Produce requests")]
+    SelectionOfOtherApi,
+    #[error("the diagnosis covers all topics and clients: omit `topic` and `client`")]
+    SelectionInDiagnosis,
 }
 
 /// The requests of one API in the period that a query selects.
@@ -73,11 +83,12 @@ impl LatencyQuery {
             percentiles: PERCENTILES_DEFAULT.to_vec(),
             shard: None,
             last: None,
+            selection: None,
         };
 
-        for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            match name {
+        for (name, value) in form_urlencoded::parse(query.as_bytes()) {
+            let value = &*value;
+            match &*name {
                 "api" => requested.apis = vec![api(value)?],
                 "percentile" => requested.percentiles = percentiles(value)?,
                 "shard" => {
@@ -90,9 +101,22 @@ impl LatencyQuery {
                     requested.last =
                         Some(seconds.map_err(|_| QueryError::InvalidPeriod(value.to_owned()))?);
                 }
-                _ => {
-                    return Err(QueryError::UnknownParameter(name.to_owned()));
+                "topic" => {
+                    requested.selection.get_or_insert_default().topic = Some(value.to_owned());
                 }
+                "client" => {
+                    requested.selection.get_or_insert_default().client = Some(value.to_owned());
+                }
+                _ => return Err(QueryError::UnknownParameter(name.into_owned())),
+            }
+        }
+
+        if requested.selection.is_some() {
+            if requested.last.is_some() {
+                return Err(QueryError::SelectionWithPeriod);
+            }
+            if !requested.apis.contains(&ApiKey::Produce) {
+                return Err(QueryError::SelectionOfOtherApi);
             }
         }
         Ok(requested)
@@ -167,23 +191,36 @@ pub(crate) fn response(
             continue;
         };
         covered_seconds = covered_seconds.or(covered.map(|covered| covered.as_secs().max(1)));
-        let at = requested.percentiles.iter();
-        let at: Vec<_> = at.filter_map(|percent| row(&all, *percent)).collect();
-        apis.push(json!({
-            "api": name_of(*api),
-            "requests": all.count(),
-            "percentiles": at,
-        }));
+        apis.push(api_row(*api, &all, requested));
     }
 
-    let shard = requested.shard.map_or(json!("all"), |shard| json!(shard));
-    let covered_seconds = match requested.last {
+    let since = match requested.last {
         None => json!("start"),
         Some(last) => json!({"seconds": covered_seconds.unwrap_or(last.as_secs())}),
     };
-    Ok(
-        json!({ "unit": "ns", "optimized": IS_OPTIMIZED, "since": covered_seconds, "shard": shard, "apis": apis }),
-    )
+    Ok(envelope(requested, &since, &apis))
+}
+
+/// Builds the JSON response from the measured Produce requests of a topic or client.
+pub(crate) fn selection_response(requested: &LatencyQuery, selected: &Snapshot) -> Value {
+    let mut apis = Vec::new();
+    if selected.count() > 0 {
+        apis.push(api_row(ApiKey::Produce, selected, requested));
+    }
+    let since = json!({"seconds": SELECTION_TIME.as_secs()});
+    envelope(requested, &since, &apis)
+}
+
+fn envelope(requested: &LatencyQuery, since: &Value, apis: &[Value]) -> Value {
+    let shard = requested.shard.map_or(json!("all"), |shard| json!(shard));
+    json!({"unit": "ns", "optimized": IS_OPTIMIZED, "since": since, "shard": shard, "apis": apis})
+}
+
+/// Describes the requested percentiles of one API.
+fn api_row(api: ApiKey, all: &Snapshot, requested: &LatencyQuery) -> Value {
+    let at = requested.percentiles.iter();
+    let at: Vec<_> = at.filter_map(|percent| row(all, *percent)).collect();
+    json!({"api": name_of(api), "requests": all.count(), "percentiles": at})
 }
 
 /// Merges the histograms of `api` across `shards`.

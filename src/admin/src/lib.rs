@@ -20,11 +20,13 @@
 )]
 
 mod auth;
+mod baseline;
 mod broker_state;
 mod budget;
 mod connections;
 mod diagnosis;
 mod history;
+mod host;
 mod http;
 mod latency;
 mod limits;
@@ -36,6 +38,8 @@ mod page;
 mod pressure;
 mod process;
 mod rates;
+mod selection;
+mod shortage;
 mod slow;
 #[cfg(test)]
 mod tests;
@@ -51,6 +55,7 @@ use tokio::sync::Notify;
 pub use auth::AdminAuth;
 use broker_state::BrokerState;
 pub use broker_state::BrokerViews;
+pub use host::Volume;
 pub use metric_family::{MetricFamily, SampleValue};
 pub use node::{Diagnostics, NodeDescription};
 pub use otlp::{OtlpConfig, OtlpExporter};
@@ -90,6 +95,12 @@ impl StatusHandle {
     /// Provides the callbacks that list connections, partitions and mirror topics.
     pub fn set_views(&self, views: BrokerViews) {
         self.state.set_views(views);
+    }
+
+    /// Provides the block devices that hold the broker's files, whose statistics and limits the
+    /// diagnosis reads. Only the first call has an effect.
+    pub fn set_volumes(&self, volumes: Vec<Volume>) {
+        let _first = self.state.volumes.set(volumes);
     }
 
     /// Provides the broker's identity and diagnostics. Only the first call has an effect.

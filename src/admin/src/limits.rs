@@ -23,6 +23,12 @@ pub(crate) const HEADERS_MAX: usize = 64;
 /// Maximum percentiles per request. A request for more is rejected.
 pub(crate) const PERCENTILES_MAX: usize = 16;
 
+/// For how long `/v1/latency` measures the requests of a selected topic or client.
+pub(crate) const SELECTION_TIME: Duration = Duration::from_secs(5);
+
+/// Maximum concurrent measurements of a topic or client. Further requests get status 429.
+pub(crate) const SELECTIONS_MAX: usize = 2;
+
 /// Retention of the latency history.
 pub(crate) const HISTORY_MAX: Duration = Duration::from_hours(1);
 

@@ -4,6 +4,7 @@
 //! A caller builds a [`MetricFamily`] with its samples, and the admin API encodes it as part of
 //! `/metrics`.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder, NoLabelSet};
@@ -117,6 +118,22 @@ impl MetricFamily {
             });
         }
         self
+    }
+
+    /// Returns the label values and the value of each sample in the family `name`.
+    pub(crate) fn values_of(families: &[Self], name: &str) -> BTreeMap<Vec<String>, f64> {
+        let mut values = BTreeMap::new();
+        for family in families.iter().filter(|family| family.name == name) {
+            for sample in &family.samples {
+                let labels = sample.labels.iter().map(|(_, value)| value.clone());
+                let value = match sample.value {
+                    SampleValue::Integer(value) => value as f64,
+                    SampleValue::Float(value) => value,
+                };
+                values.insert(labels.collect(), value);
+            }
+        }
+        values
     }
 
     pub(crate) fn encode(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {

@@ -3,18 +3,20 @@
 //!
 //! The measuring happens on the admin thread, and costs the *shards* (the broker's per-CPU threads)
 //! nothing. [`ShortageSampler`] classifies each sampling interval from the shards' counters and the
-//! kernel's scheduler statistics, and [`watch_pauses`] detects when the whole process did not run.
-//! Both add to the totals in [`Pressure`].
+//! [host's](crate::host), and [`watch_pauses`] detects when the whole process did not run. Both add
+//! to [`Pressure`], from which the [history](crate::history) takes each interval's shortages.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use procfs::{FromRead, process::Schedstat};
-use tailwater_shards::{Counter, IoResource, ShardId, ShardMetrics};
+use tailwater_shards::{Counter, IoResource, ShardId};
 
 use crate::broker_state::{BrokerState, ServingState};
+use crate::host::{HostCounters, HostInterval, Volume};
 use crate::limits::SAMPLE_INTERVAL;
+use crate::shortage::{Shortage, Shortages};
 
 /// A shard counts as overloaded if it runs or is ready to run for at least this fraction of the
 /// time.
@@ -23,58 +25,54 @@ const OVERLOADED_FROM: f64 = 0.85;
 /// A shard counts as preempted if it waits for its CPU for at least this fraction of the time.
 const PREEMPTED_FROM: f64 = 0.1;
 
-/// The shortest pause that is reported, and the interval between checks while a shard is in use.
+/// The shortest pause that is reported singly, and the interval between checks while a shard is in
+/// use.
 pub(crate) const PAUSE_MIN: Duration = Duration::from_millis(100);
+
+/// The shortest pause that can be told from the inaccuracy of a timer.
+const SHORT_PAUSE_MIN: Duration = Duration::from_millis(4);
 
 /// A shard counts as in use if its utilization is at least this high.
 const IN_USE_FROM: f64 = 0.01;
 
-/// A condition that delays requests.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Shortage {
-    /// The whole process did not run.
-    Paused,
-    /// The named device was at its limit.
-    Disk(&'static str, IoResource),
-    /// Responses had a throttle time.
-    Quota,
-    /// The shard had work for nearly all the time.
-    Overloaded(ShardId),
-    /// The shard was ready to run, but other threads had its CPU.
-    Preempted(ShardId),
-}
+/// For how long the host's counters are read after the last sign of work. A broker whose disk has
+/// stalled looks idle.
+const HOST_READ_FOR: Duration = Duration::from_secs(30);
 
-/// How long each shortage lasted.
-pub(crate) type Shortages = BTreeMap<Shortage, Duration>;
+/// The counters whose growth shows a shortage.
+const SHORTAGE_COUNTERS: [(Shortage, &[Counter]); 4] = [
+    (Shortage::DiskFull, &[Counter::RejectedDiskFull]),
+    (Shortage::Quota, &[Counter::ThrottledResponses]),
+    (
+        Shortage::WalFull,
+        &[Counter::BackpressureWalSpace, Counter::BackpressureWalFile],
+    ),
+    (
+        Shortage::MemoryBudget,
+        &[
+            Counter::BackpressureRequestMemory,
+            Counter::BackpressureResponseMemory,
+        ],
+    ),
+];
 
-/// The shortages of CPU time and quota since startup.
+/// The shortages of the history's open interval.
 #[derive(Debug, Default)]
 pub(crate) struct Pressure(Mutex<Shortages>);
 
 impl Pressure {
-    fn add(&self, shortage: Shortage, duration: Duration) {
-        let mut totals = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        *totals.entry(shortage).or_default() += duration;
+    fn shortages(&self) -> MutexGuard<'_, Shortages> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns all shortages since startup.
-    pub(crate) fn totals(&self, metrics: &ShardMetrics) -> Shortages {
-        let mut totals = self
-            .0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+    /// Returns the shortages since the last call of [`Self::take`].
+    pub(crate) fn so_far(&self) -> Shortages {
+        self.shortages().clone()
+    }
 
-        // The devices keep their own totals.
-        for (name, device) in metrics.io_devices.iter() {
-            for resource in IoResource::ALL {
-                totals.insert(
-                    Shortage::Disk(name, resource),
-                    device.usage(resource).exhausted,
-                );
-            }
-        }
-        totals
+    /// Returns the shortages, and starts a new interval.
+    pub(crate) fn take(&self) -> Shortages {
+        std::mem::take(&mut self.shortages())
     }
 }
 
@@ -84,28 +82,106 @@ fn run_queue_time(thread: i32) -> Option<Duration> {
     Some(Duration::from_nanos(stat.run_delay))
 }
 
-/// The shards' totals at the previous sample.
+fn is_in_use(serving: &ServingState) -> bool {
+    serving
+        .shards()
+        .any(|shard| serving.utilization(shard) >= IN_USE_FROM)
+}
+
+/// The totals at the previous sample.
 #[derive(Debug, Default)]
 pub(crate) struct ShortageSampler {
     run_queue_times: BTreeMap<ShardId, Duration>,
-    throttled_responses: u64,
+    counters: BTreeMap<Counter, u64>,
+    /// For how long the I/O scheduler has held I/O back, by volume and resource.
+    exhausted: BTreeMap<(&'static str, IoResource), Duration>,
+    /// The host's counters, unless the broker was idle.
+    host: Option<HostCounters>,
+    /// The remaining part of [`HOST_READ_FOR`].
+    host_read_for: Duration,
 }
 
 impl ShortageSampler {
     /// Records the shortages in the `interval` that the shards' utilization describes.
-    pub(crate) fn sample(&mut self, serving: &ServingState, interval: Duration) {
-        let of_shard = |shard| {
-            serving
-                .metrics
-                .counters
-                .of_shard(shard, Counter::ThrottledResponses)
-        };
-        let throttled = serving.shards().map(of_shard).sum();
-        if throttled > self.throttled_responses {
-            serving.pressure.add(Shortage::Quota, interval);
-        }
-        self.throttled_responses = throttled;
+    pub(crate) fn sample(
+        &mut self,
+        serving: &ServingState,
+        volumes: &[Volume],
+        interval: Duration,
+    ) {
+        let mut found = self.sample_host(serving, volumes, interval);
 
+        for (shortage, counters) in SHORTAGE_COUNTERS {
+            let growths = counters
+                .iter()
+                .map(|counter| self.growth(serving, *counter));
+            if growths.sum::<u64>() > 0 {
+                found.add(shortage, interval);
+            }
+        }
+        self.sample_io_scheduler(serving, &mut found);
+        self.sample_shards(serving, interval, &mut found);
+
+        serving.pressure.shortages().merge(&found);
+    }
+
+    /// Returns by how much a counter has grown on all shards since the previous call.
+    fn growth(&mut self, serving: &ServingState, counter: Counter) -> u64 {
+        let total = serving.metrics.counters.total(counter);
+        total - self.counters.insert(counter, total).unwrap_or(0)
+    }
+
+    /// Returns the host's shortages. Reads nothing while the broker is idle.
+    fn sample_host(
+        &mut self,
+        serving: &ServingState,
+        volumes: &[Volume],
+        interval: Duration,
+    ) -> Shortages {
+        let own_fsyncs = self.growth(serving, Counter::WalFsyncs);
+        self.host_read_for = if own_fsyncs > 0 || is_in_use(serving) {
+            HOST_READ_FOR
+        } else {
+            self.host_read_for.saturating_sub(interval)
+        };
+
+        let before = self.host.take();
+        if !self.host_read_for.is_zero() {
+            self.host = Some(HostCounters::read(volumes));
+        }
+
+        let (Some(before), Some(after)) = (&before, &self.host) else {
+            return Shortages::default();
+        };
+        let host_interval = HostInterval {
+            before,
+            after,
+            lasted: interval,
+            own_fsyncs,
+        };
+        host_interval.shortages()
+    }
+
+    fn sample_io_scheduler(&mut self, serving: &ServingState, found: &mut Shortages) {
+        for (volume, device) in serving.metrics.io_devices.iter() {
+            for resource in IoResource::ALL {
+                let usage = device.usage(resource);
+                let before = self.exhausted.insert((volume, resource), usage.exhausted);
+                let exhausted = usage.exhausted.saturating_sub(before.unwrap_or_default());
+
+                if let Some(limit) = usage.limit {
+                    let shortage = Shortage::DiskLimit {
+                        volume,
+                        resource,
+                        is_configured: usage.is_configured,
+                    };
+                    found.add_at_level(shortage, exhausted, limit as f64);
+                }
+            }
+        }
+    }
+
+    fn sample_shards(&mut self, serving: &ServingState, interval: Duration, found: &mut Shortages) {
         for shard in serving.shards() {
             // Find the fraction of the interval in which the shard's thread waited for a CPU.
             let thread = serving.metrics.busy_time.thread_id(shard);
@@ -117,10 +193,10 @@ impl ShortageSampler {
             // much work; other threads have taken its CPU.
             let busy = serving.utilization(shard);
             if busy + waited >= OVERLOADED_FROM && busy > waited {
-                serving.pressure.add(Shortage::Overloaded(shard), interval);
+                found.add(Shortage::Overloaded(shard), interval);
             }
             if waited >= PREEMPTED_FROM {
-                serving.pressure.add(Shortage::Preempted(shard), interval);
+                found.add_at_level(Shortage::Preempted(shard), interval, waited.min(1.0));
             }
         }
     }
@@ -131,7 +207,8 @@ impl ShortageSampler {
 ///
 /// The function sleeps and measures how late it wakes up. For example, if it wakes 500 ms late and
 /// the kernel reports that this thread ran or waited for a CPU for 50 ms, the process was paused
-/// for 450 ms.
+/// for 450 ms. Pauses that are shorter than the sleep are only sampled: if the process is stopped
+/// for a third of the time, about a third of the checks are late.
 pub(crate) async fn watch_pauses(state: &BrokerState) {
     // This is the total time for which this thread has run or waited for a CPU.
     let accounted = || {
@@ -140,12 +217,8 @@ pub(crate) async fn watch_pauses(state: &BrokerState) {
     };
     loop {
         // Check often only while there are requests, so that an idle broker rarely wakes up.
-        let is_in_use = state.serving().is_some_and(|serving| {
-            serving
-                .shards()
-                .any(|shard| serving.utilization(shard) >= IN_USE_FROM)
-        });
-        let interval = if is_in_use {
+        let checks_often = state.serving().is_some_and(is_in_use);
+        let interval = if checks_often {
             PAUSE_MIN
         } else {
             SAMPLE_INTERVAL
@@ -155,7 +228,7 @@ pub(crate) async fn watch_pauses(state: &BrokerState) {
         let began = Instant::now();
         tokio::time::sleep(interval).await;
         let late = began.elapsed().saturating_sub(interval);
-        if late >= PAUSE_MIN
+        if late >= SHORT_PAUSE_MIN
             && let Some(serving) = state.serving()
         {
             // Subtract the delay that the scheduler accounts for. The rest is a pause.
@@ -164,8 +237,12 @@ pub(crate) async fn watch_pauses(state: &BrokerState) {
                 _ => Duration::ZERO,
             };
             let paused = late.saturating_sub(explained);
+
+            let mut shortages = serving.pressure.shortages();
             if paused >= PAUSE_MIN {
-                serving.pressure.add(Shortage::Paused, paused);
+                shortages.add(Shortage::Paused, paused);
+            } else if paused >= SHORT_PAUSE_MIN && checks_often && before.is_some() {
+                shortages.add_at_level(Shortage::ShortPauses, interval, paused.as_secs_f64());
             }
         }
     }

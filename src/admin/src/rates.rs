@@ -13,7 +13,7 @@ use crate::broker_state::{BrokerState, BrokerViews};
 use crate::slow;
 
 /// Length of the measurement, which delays the response by the same time.
-const MEASUREMENT_TIME: Duration = Duration::from_secs(1);
+pub(crate) const MEASUREMENT_TIME: Duration = Duration::from_secs(1);
 
 /// The kind of object whose rates are reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

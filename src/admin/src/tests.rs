@@ -8,14 +8,15 @@ use std::time::Duration;
 
 use tailwater_shards::sim::Simulation;
 use tailwater_shards::{
-    Counter, ShardMetrics, Stage, StageTimes, count, count_many, metrics as shard_metrics,
-    record_latency, record_slow,
+    Counter, ShardMetrics, Snapshot, Stage, StageTimes, count, count_many,
+    metrics as shard_metrics, record_latency, record_slow,
 };
 use tailwater_wire::ApiKey;
 
 use crate::broker_state::BrokerState;
 use crate::limits::{
     CONNECTION_LIFETIME_MAX, CONNECTIONS_MAX, HEADERS_MAX, PERCENTILES_MAX, REQUEST_BYTES_MAX,
+    SELECTIONS_MAX,
 };
 use crate::{Admin, AdminAuth, StatusHandle};
 
@@ -78,6 +79,18 @@ pub(crate) fn serving_with() -> (BrokerState, impl Fn(u64)) {
         run();
     };
     (state, record)
+}
+
+/// Returns the histograms of `count` requests that each spent `millis` in `stage`.
+pub(crate) fn requests_in(stage: Stage, millis: u64, count: u64) -> Snapshot {
+    let mut times = StageTimes::default();
+    times.add(stage, millis * 1_000_000);
+
+    let mut requests = Snapshot::empty();
+    for _ in 0..count {
+        requests.record(&times);
+    }
+    requests
 }
 
 fn started() -> Admin {
@@ -147,6 +160,16 @@ fn readyz_follows_lifecycle_and_healthz_stays_ok() {
     assert_eq!(get(&admin, "/readyz"), (503, "stopping\n".to_owned()));
     assert_eq!(get(&admin, "/healthz").0, 200);
     assert_eq!(get(&admin, "/nothing").0, 404);
+}
+
+#[test]
+fn measurements_of_a_topic_are_limited() {
+    let (admin, status) = serving();
+    let permits = &status.state.selection_permits;
+    let _running = permits.try_acquire_many(SELECTIONS_MAX as u32).unwrap();
+    assert_eq!(get(&admin, "/v1/latency?topic=t").0, 429);
+    assert_eq!(get(&admin, "/v1/latency").0, 200);
+    assert_eq!(get(&admin, "/v1/diagnosis?topic=t").0, 400);
 }
 
 #[test]

@@ -46,6 +46,12 @@ pub(crate) struct Latency {
     /// Only include requests on this shard
     #[arg(long)]
     shard: Option<u16>,
+    /// Measure only the Produce requests for this topic, for the next 5 s
+    #[arg(long, conflicts_with_all = ["last", "probe"])]
+    topic: Option<String>,
+    /// Measure only the Produce requests with this client ID, for the next 5 s
+    #[arg(long, value_name = "ID", conflicts_with_all = ["last", "probe"])]
+    client: Option<String>,
     /// List the N slowest recent requests with their clients instead
     #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "20")]
     slow: Option<usize>,
@@ -193,32 +199,41 @@ fn print_slowest_follower(node: &Node) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Prints the broker's own analysis of its latency: the likely causes with their remedies. Each
-/// cause is prefixed with `label`.
+/// Prints the broker's own analysis of its latency: what has changed, and the likely causes with
+/// their remedies. Returns whether the broker waits for slow followers.
 ///
-/// Some causes, such as the network, are found on healthy nodes too. They are printed only for the
-/// slowest node.
-fn print_diagnosis(node: &Node, query: &str, label: &str, is_slowest: bool) {
-    const ORDINARY_CAUSES: [&str; 5] = [
-        "none",
-        "disk_latency",
-        "network",
-        "replication",
-        "long_poll",
-    ];
-    match node.list(&format!("/v1/diagnosis?{query}"), "findings") {
-        Ok(findings) => {
-            for finding in findings {
-                let text = |field: &str| finding[field].as_str().unwrap_or_default();
-                if is_slowest || !ORDINARY_CAUSES.contains(&text("cause")) {
-                    notice!("diagnosis: {label}{}", text("summary"));
-                    notice!("remedy: {}", text("remedy"));
-                }
-            }
+/// A healthy node has findings too. They are printed only for the slowest node.
+fn print_diagnosis(node: &Node, query: &str, is_cluster: bool, is_slowest: bool) -> bool {
+    const ORDINARY_CAUSES: [&str; 2] = ["none", "long_poll"];
+    const FOLLOWER_CAUSES: [&str; 2] = ["slow_follower", "replication"];
+
+    let label = if is_cluster {
+        format!("{}: ", node.name())
+    } else {
+        String::new()
+    };
+    let diagnosis = match node.api.json(&format!("/v1/diagnosis?{query}")) {
+        Ok(diagnosis) => diagnosis,
+        Err(error) => {
+            notice!("no diagnosis: {label}{error:#}");
+            return false;
         }
-        // An older broker has no diagnosis.
-        Err(error) => notice!("no diagnosis: {error:#}"),
+    };
+
+    if let Some(change) = diagnosis["change"]["summary"].as_str() {
+        notice!("change: {label}{change}");
     }
+
+    let mut waits_for_followers = false;
+    for finding in diagnosis["findings"].as_array().into_iter().flatten() {
+        let text = |field: &str| finding[field].as_str().unwrap_or_default();
+        if is_slowest || !ORDINARY_CAUSES.contains(&text("cause")) {
+            notice!("diagnosis: {label}{}", text("summary"));
+            notice!("remedy: {}", text("remedy"));
+        }
+        waits_for_followers |= FOLLOWER_CAUSES.contains(&text("cause"));
+    }
+    waits_for_followers
 }
 
 /// Describes the request count and the percentile in a `/v1/latency` response.
@@ -272,13 +287,23 @@ impl Latency {
             query += &format!("&shard={shard}");
         }
 
+        // The diagnosis cannot select a topic or client, so it covers the time of their measurement.
+        let selection = self.selection();
+        let mut diagnosis_query = query.clone();
+        if !selection.is_empty() {
+            query += &format!("&{selection}");
+            diagnosis_query += "&last=5";
+        }
+
         // Print a summary for each node that has handled such requests. `or_warn` prints a warning
         // for each node that did not respond, and keeps the other responses.
         let nodes = self.nodes()?;
-        let mut responses = nodes
+        let responses = nodes
             .query(|node| Ok((node, node.api.json(&format!("/v1/latency?{query}"))?)))?
             .or_warn();
-        responses.retain(|(_, response)| response["apis"][0]["requests"].is_u64());
+        let (responses, without_requests): (Vec<_>, Vec<_>) = responses
+            .into_iter()
+            .partition(|(_, response)| response["apis"][0]["requests"].is_u64());
         let is_cluster = nodes.found.len() + nodes.missing.len() > 1;
         for (node, response) in &responses {
             if is_cluster {
@@ -288,6 +313,12 @@ impl Latency {
             }
         }
 
+        let diagnose_nodes_without_requests = || {
+            for (node, _) in &without_requests {
+                print_diagnosis(node, &diagnosis_query, is_cluster, false);
+            }
+        };
+
         // Break down the latency of the slowest node.
         let percentiles = responses
             .iter()
@@ -295,7 +326,12 @@ impl Latency {
         let Some((node, slowest)) =
             percentiles.max_by_key(|(_, entry)| entry["upper_bound_ns"].as_u64())
         else {
-            anyhow::bail!("no {api_name} requests in this period");
+            // The requests may be stuck, or their clients throttled.
+            diagnose_nodes_without_requests();
+            if selection.is_empty() {
+                anyhow::bail!("no {api_name} requests in this period");
+            }
+            anyhow::bail!("no Produce requests of this topic or client during the measurement");
         };
 
         if responses.len() > 1 {
@@ -311,16 +347,32 @@ impl Latency {
         }
         print_waterfall(&self.output, &slowest["stages"])?;
 
+        if !selection.is_empty() {
+            notice!("the diagnosis covers all topics and clients");
+        }
+        let mut waits_for_followers = false;
         for (other, _) in &responses {
-            let label = if is_cluster {
-                format!("{}: ", other.name())
-            } else {
-                String::new()
-            };
             let is_slowest = other.name() == node.name();
-            print_diagnosis(other, &query, &label, is_slowest);
+            waits_for_followers |= print_diagnosis(other, &diagnosis_query, is_cluster, is_slowest);
+        }
+
+        // A node that only follows has no such requests, but knows why it is slow.
+        if waits_for_followers {
+            diagnose_nodes_without_requests();
         }
         Ok(())
+    }
+
+    /// Returns the query parameters of `--topic` and `--client`, or nothing without these.
+    fn selection(&self) -> String {
+        let mut parameters = form_urlencoded::Serializer::new(String::new());
+        if let Some(topic) = &self.topic {
+            parameters.append_pair("topic", topic);
+        }
+        if let Some(client) = &self.client {
+            parameters.append_pair("client", client);
+        }
+        parameters.finish()
     }
 
     /// Finds the nodes' admin APIs. Prints a warning if a broker was compiled without
@@ -339,14 +391,19 @@ impl Latency {
         let mut slowest = slowest.or_warn().concat();
         slowest.sort_by_key(|slow| std::cmp::Reverse(slow["duration_ns"].as_u64()));
 
-        // Apply `--shard` and the API name.
+        // Apply `--shard`, `--topic`, `--client` and the API name.
         let is_wanted = |slow: &&Value| {
             let is_requested = |api: &String| {
                 slow["api"]
                     .as_str()
                     .is_some_and(|name| name.eq_ignore_ascii_case(api))
             };
+            let partition = slow["partition"].as_str().unwrap_or_default();
+            let topic = partition.rsplit_once('-').map(|(topic, _)| topic);
+
             self.shard.is_none_or(|shard| slow["shard"] == shard)
+                && (self.topic.is_none() || self.topic.as_deref() == topic)
+                && (self.client.is_none() || self.client.as_deref() == slow["client"].as_str())
                 && self.api.as_ref().is_none_or(is_requested)
         };
 

@@ -10,13 +10,29 @@ use std::cmp::Reverse;
 use std::sync::{Mutex, PoisonError};
 
 use serde_json::{Value, json};
-use tailwater_admin::BrokerViews;
+use tailwater_admin::{BrokerViews, Volume};
 use tailwater_metadata::link::{LinkStatus, TopicState};
 use tailwater_server::{
-    ClusterGauges, ConnectionInfo, PartitionStats, RunningServer, ShardQueries,
+    ClusterGauges, ConnectionInfo, PartitionStats, RunningServer, ServerConfig, ShardQueries,
 };
 
-use crate::broker_metrics;
+use crate::{broker_metrics, doctor};
+
+/// Returns the block devices of the data directory and of the WAL, each once.
+pub(crate) fn volumes(config: &ServerConfig) -> Vec<Volume> {
+    let mut dirs = vec![("data", &config.data_dir)];
+    dirs.extend(config.wal_dir.iter().map(|dir| ("wal", dir)));
+
+    let mut volumes: Vec<Volume> = Vec::new();
+    for (name, dir) in dirs {
+        if let Some(device_dir) = doctor::device_dir(dir)
+            && volumes.iter().all(|known| known.device_dir != device_dir)
+        {
+            volumes.push(Volume { name, device_dir });
+        }
+    }
+    volumes
+}
 
 /// Returns the callbacks through which the admin API queries the shards.
 pub(crate) fn views(running: &RunningServer) -> BrokerViews {

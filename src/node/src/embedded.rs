@@ -84,6 +84,8 @@ pub fn start(pairs: &[(String, String)]) -> Result<EmbeddedServer, EmbeddedError
     });
     let admin = admin.transpose()?;
     if let Some(admin) = &admin {
+        admin.status().set_volumes(admin_views::volumes(&config));
+
         // Pass no diagnostics callback, so the admin API does not serve `/v1/diagnostics`.
         diagnostics::advertise(admin, uses_tls, None, &mut config);
     }

@@ -182,6 +182,9 @@ impl Node {
         // Start the admin API before the server, so that it answers health checks during recovery.
         let mut monitoring = Monitoring::start(self.admin_address, self.admin_auth, self.otlp)?;
         if let Some(admin) = monitoring.admin() {
+            let volumes = admin_views::volumes(&self.config);
+            admin.status().set_volumes(volumes);
+
             // Let commands such as `tailwater bundle` find the admin API and download diagnostics
             // from it.
             let collector = diagnostics::collector(&self.settings, &self.config, log.recent);

@@ -4,7 +4,6 @@ A busy machine adds true causes of its own, so these tests only wait for the pla
 """
 
 import contextlib
-import itertools
 import json
 import os
 import subprocess
@@ -74,6 +73,7 @@ def test_quota_of_a_client_that_pauses_by_itself(broker):
     broker.start().command("quotas", "set", "--client-id", "default", "produce=1KB")
     broker.produce(broker.topic(), ["x" * 100_000])
     assert "told to pause" in wait_for(broker, "quota")
+    broker.cli.run("latency", says=r"diagnosis: .*client `rdkafka` \(producer_byte_rate=1000\)")
 
 
 def test_quota_holds_pipelined_requests(broker):
@@ -160,7 +160,7 @@ def test_pause_while_a_client_keeps_sending(broker, engine):
         return has_waited_in_its_socket(broker)
 
     broker.wait("a request has waited in its socket", attempt)
-    assert "disk_latency" not in itertools.takewhile(lambda cause: cause != "paused", findings(broker.node))
+    assert "paused" in findings(broker.node)
 
 
 def test_idle_consumer(broker):

@@ -82,6 +82,13 @@ pub(crate) fn is_in_memory(dir: &Path) -> bool {
         .is_some_and(|mount| mount.is_in_memory())
 }
 
+/// Returns the directory in /sys of the disk that holds `dir`, if its file system has exactly one.
+pub(crate) fn device_dir(dir: &Path) -> Option<PathBuf> {
+    let system = System::this();
+    let mount = mount_of(&system, &super::nearest_existing_dir(dir))?;
+    Some(device(&system, &mount)?.dir)
+}
+
 /// Returns the mount that contains the WAL.
 pub(crate) fn wal_mount(system: &System, inputs: &CheckInputs) -> Option<Mount> {
     mount_of(system, inputs.wal_dir.as_ref().unwrap_or(&inputs.data_dir))

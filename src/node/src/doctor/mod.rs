@@ -38,7 +38,7 @@ use tailwater_terminal::{counted, notice};
 use crate::report_format::{print_line, print_output};
 use crate::{boot, cpu_claims};
 pub(crate) use contention::warn_at_startup;
-pub(crate) use disk::is_in_memory;
+pub(crate) use disk::{device_dir, is_in_memory};
 use finding::{CheckStatus, Finding};
 use system::System;
 

@@ -69,7 +69,14 @@ pub(crate) struct Percentile {
 /// The response of `/v1/diagnosis`.
 #[derive(Deserialize)]
 pub(crate) struct Diagnosis {
+    /// The time in which the latency was far above its baseline, if there was one.
+    pub(crate) change: Option<LatencyChange>,
     pub(crate) findings: Vec<Finding>,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct LatencyChange {
+    pub(crate) summary: String,
 }
 
 #[derive(Deserialize)]

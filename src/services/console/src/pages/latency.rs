@@ -210,6 +210,9 @@ async fn broker_page(cx: &Context) -> Result<Page> {
 
 fn findings(diagnosis: &Diagnosis) -> Markup {
     html! {
+        @if let Some(change) = &diagnosis.change {
+            p.banner.warning { "Latency has risen: " (prose(&change.summary)) "." }
+        }
         div.scroll { table {
             thead { tr { th { "Finding" } th { "Remedy" } } }
             tbody {
