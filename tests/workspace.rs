@@ -175,6 +175,7 @@ fn shared_crates_do_not_depend_on_broker() {
     let shared = [
         "tailwater-client",
         "tailwater-cloud",
+        "tailwater-load",
         "tailwater-metadata",
         "tailwater-settings",
         "tailwater-terminal",

@@ -17,10 +17,11 @@ use crate::client::{ControlClient, NewTopic};
 use crate::clock::SECOND_NS;
 use crate::histogram::{LatencyHistogram, QUANTILES};
 use crate::load::{
-    self, Load, LoadMode, LoadResult, ReadMode, ReaderPlan, RequestShape, SecurityArgs, WaitMode,
+    self, Load, LoadMode, LoadResult, ReadMode, ReaderPlan, RequestShape, Threads, WaitMode,
 };
 use crate::machine::{self, Machine};
 use crate::scenarios::{Group, Selection};
+use crate::security::SecurityArgs;
 use crate::settings::{BrokerKind, Settings};
 use crate::sink::{Sink, SinkPlan};
 use crate::store::ResultStore;
@@ -349,9 +350,10 @@ fn run_custom_load(args: &LoadArgs) -> Result<()> {
         partitions: args.partitions,
         reads: ReadMode::Tail,
     };
-    let load = Load {
-        addr: args.against,
-        security: args.security.read()?,
+    let security = args.security.read()?;
+    let mut load = Load {
+        client: security.config(args.against),
+        leaders: Vec::new(),
         topic: topic.clone(),
         partitions: args.partitions,
         acks: args.acks,
@@ -369,9 +371,11 @@ fn run_custom_load(args: &LoadArgs) -> Result<()> {
             }),
         wait: args.wait,
         readers: vec![reader; args.tail_readers],
-        cpus,
+        threads: Threads::Pinned(cpus),
         warm_up_ns: SECOND_NS / 2,
         duration_ns: args.seconds * SECOND_NS,
+        drain_ns: load::DRAIN_NS,
+        intervals: 0,
     };
 
     let reads = args.tail_readers > 0;
@@ -382,7 +386,7 @@ fn run_custom_load(args: &LoadArgs) -> Result<()> {
     });
     let configs = configs.collect::<Result<Vec<_>>>()?;
 
-    let mut control = ControlClient::open_with_security(args.against, &load.security)?;
+    let mut control = ControlClient::open_with_security(args.against, &security)?;
     for warning in report::builds::warnings_for(&mut control)? {
         println!("{warning}");
     }
@@ -397,7 +401,7 @@ fn run_custom_load(args: &LoadArgs) -> Result<()> {
     })?;
 
     // Delete the topic even if the load fails.
-    let result = load::run(&load);
+    let result = load.find_leaders().and_then(|()| load::run(&load));
     control.delete(&topic)?;
 
     println!("{}", Machine::describe(std::path::Path::new("."))?.line());
@@ -418,8 +422,11 @@ fn print_outcome(outcome: &LoadResult) {
         outcome.outstanding,
         outcome.unread
     );
+    for (message, count) in &outcome.errors {
+        println!("retried {count} times after: {message}");
+    }
     for (name, times) in named_histograms(outcome) {
-        if times.len() > 0 {
+        if !times.is_empty() {
             println!("{name:18} {}", format_percentiles(times));
         }
     }
@@ -430,7 +437,7 @@ fn print_outcome(outcome: &LoadResult) {
         println!("{pauses}");
     }
     let unpaused = outcome.latency_excluding_pauses();
-    if unpaused.len() > 0 {
+    if !unpaused.is_empty() {
         println!(
             "{:18} {}",
             "excl. host pauses",

@@ -4,21 +4,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread::ScopedJoinHandle;
 
-use anyhow::Context;
-use rustix::thread::{CpuSet, Pid, sched_getaffinity, sched_setaffinity};
+use rustix::thread::{CpuSet, Pid, sched_setaffinity};
 use serde::{Deserialize, Serialize};
-
-use crate::clock::SECOND_NS;
-
-/// Pins the calling thread to `cpu`.
-pub(crate) fn pin(cpu: usize) -> anyhow::Result<()> {
-    let mut set = CpuSet::new();
-    set.set(cpu);
-    sched_setaffinity(None, &set)
-        .with_context(|| format!("cannot pin to CPU {cpu}: not available to this process"))
-}
+pub(crate) use tailwater_load::host::{cpu_ns, in_parallel, join, pin, usable_cpus};
 
 /// Pins all threads of another process to `cpus`. Its later threads inherit them.
 pub(crate) fn pin_process(pid: u32, cpus: &[usize]) -> anyhow::Result<()> {
@@ -38,14 +27,6 @@ pub(crate) fn pin_process(pid: u32, cpus: &[usize]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the CPUs in this process's affinity mask, in ascending order.
-pub(crate) fn usable_cpus() -> anyhow::Result<Vec<usize>> {
-    let set = sched_getaffinity(None).context("cannot read the CPU affinity of this process")?;
-    Ok((0..CpuSet::MAX_CPU)
-        .filter(|cpu| set.is_set(*cpu))
-        .collect())
-}
-
 /// Runs `work` on a new thread pinned to `cpu`, so that the caller and its later children stay
 /// unpinned.
 pub(crate) fn on_cpu<T: Send>(
@@ -59,20 +40,6 @@ pub(crate) fn on_cpu<T: Send>(
     std::thread::scope(|scope| join(scope.spawn(pinned)))
 }
 
-/// Runs `work` for every item on a thread of its own, and returns the results in order or the first
-/// error.
-pub(crate) fn in_parallel<I: Send, T: Send>(
-    items: impl IntoIterator<Item = I>,
-    work: impl Fn(I) -> anyhow::Result<T> + Sync,
-) -> anyhow::Result<Vec<T>> {
-    std::thread::scope(|scope| {
-        let work = &work;
-        let spawn = |item| scope.spawn(move || work(item));
-        let threads: Vec<_> = items.into_iter().map(spawn).collect();
-        threads.into_iter().map(join).collect()
-    })
-}
-
 /// Runs `foreground` while `background` runs on another thread, and returns both results or the
 /// first error.
 pub(crate) fn alongside<F, B: Send>(
@@ -83,13 +50,6 @@ pub(crate) fn alongside<F, B: Send>(
         let thread = scope.spawn(background);
         Ok((foreground()?, join(thread)?))
     })
-}
-
-/// Waits for a thread, and turns its panic into an error.
-pub(crate) fn join<T>(thread: ScopedJoinHandle<'_, anyhow::Result<T>>) -> anyhow::Result<T> {
-    thread
-        .join()
-        .unwrap_or_else(|_| Err(anyhow::anyhow!("a benchmark thread panicked")))
 }
 
 /// A description of the benchmark machine, stored with the results.
@@ -217,39 +177,6 @@ pub(crate) fn disk_interrupt_cores() -> Vec<usize> {
     cores
 }
 
-/// The unit of CPU times in /proc (`USER_HZ`), which is the same on all supported architectures.
-const TICK_NS: u64 = SECOND_NS / 100;
-
-/// Returns the CPU time of all threads of a process, in nanoseconds. It is exact while no thread
-/// has exited, and otherwise has a resolution of 10 ms.
-pub(crate) fn cpu_ns(pid: u32) -> u64 {
-    // `stat` includes the threads that have exited, but counts in ticks. `schedstat` is exact, but
-    // exists only for live threads. Neither is too high, so take the larger.
-    let text = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let including_exited_ns = cpu_ticks(&text).unwrap_or(0) * TICK_NS;
-    including_exited_ns.max(live_threads_cpu_ns(pid).unwrap_or(0))
-}
-
-/// Sums the exact CPU time of the threads that have not exited.
-fn live_threads_cpu_ns(pid: u32) -> Option<u64> {
-    let mut sum = 0;
-    for task in fs::read_dir(format!("/proc/{pid}/task")).ok()? {
-        let text = fs::read_to_string(task.ok()?.path().join("schedstat")).ok()?;
-        sum += text.split_whitespace().next()?.parse::<u64>().ok()?;
-    }
-    Some(sum)
-}
-
-/// Returns the sum of user and system time in a /proc/PID/stat line, in ticks.
-fn cpu_ticks(line: &str) -> Option<u64> {
-    // The process name in parentheses may itself contain spaces and parentheses. The state that
-    // follows it is field 3; user and system time are fields 14 and 15.
-    let (_, behind) = line.rsplit_once(')')?;
-    let mut fields = behind.split_whitespace().skip(11);
-    let mut next = || fields.next()?.parse::<u64>().ok();
-    Some(next()? + next()?)
-}
-
 /// Returns the bytes that all threads of a process have read from disk, or 0 if unknown.
 pub(crate) fn disk_read_bytes(pid: u32) -> u64 {
     let path = format!("/proc/{pid}/io");
@@ -312,34 +239,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parses_cpu_time_when_process_name_contains_parentheses() {
-        let line = "7 (a) b (c) S 1 7 7 0 -1 4194304 1 2 3 4 250 50 9 9 20 0 4 0 100";
-        assert_eq!(cpu_ticks(line), Some(300));
-        assert_eq!(cpu_ticks("7 (cut off"), None);
-    }
-
-    #[test]
     fn names_file_system_and_loop_device() {
         assert_eq!(file_system("/dev/nvme9n9 xfs rw"), "xfs");
         assert_eq!(file_system("/dev/loop999 xfs rw"), "xfs on a loop device");
         assert_eq!(file_system("unknown"), "unknown file system");
-    }
-
-    #[test]
-    fn cpu_time_includes_exited_threads() {
-        let me = std::process::id();
-        let before = cpu_ns(me);
-        let work = || {
-            let began = crate::clock::now_ns();
-            let mut ran = 0_u64;
-            // Use the thread's CPU time, so that the test also passes on a busy machine.
-            while ran < SECOND_NS / 10 {
-                let used = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
-                ran = u64::try_from(used.tv_nsec).unwrap_or(0);
-                assert!(crate::clock::now_ns() - began < 120 * SECOND_NS);
-            }
-        };
-        std::thread::spawn(work).join().unwrap();
-        assert!(cpu_ns(me) - before >= SECOND_NS / 20);
     }
 }

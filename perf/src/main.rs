@@ -18,20 +18,20 @@ mod cli;
 mod client;
 mod clock;
 mod deployment;
-mod histogram;
 mod http;
-mod load;
 mod machine;
 mod references;
 mod report;
 mod runner;
 mod sample;
 mod scenarios;
+mod security;
 mod settings;
 mod sink;
-mod statistics;
 mod store;
 mod workloads;
+
+use tailwater_load::{generator as load, histogram, statistics};
 
 fn main() -> anyhow::Result<()> {
     cli::run()

@@ -77,7 +77,7 @@ impl Sample {
 
     /// Adds a histogram, unless it is empty.
     pub(crate) fn with_histogram(mut self, name: &str, times: &LatencyHistogram) -> Self {
-        if times.len() > 0 {
+        if !times.is_empty() {
             let encoded = times.encode().expect("encoding into memory succeeds");
             self.histograms.insert(name.to_owned(), encoded);
         }
@@ -88,7 +88,7 @@ impl Sample {
     /// [`P99`].
     pub(crate) fn with_percentiles(mut self, name: &str, times: &LatencyHistogram) -> Self {
         for (label, quantile) in [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999)] {
-            let value = (times.len() > 0).then(|| times.us(quantile));
+            let value = (!times.is_empty()).then(|| times.us(quantile));
             self = self.with(&format!("{name} {label}, us"), value);
         }
         self.with_histogram(name, times)

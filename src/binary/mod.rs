@@ -47,7 +47,7 @@ pub(crate) fn run() -> ExitCode {
     // commands of the edition.
     let matches = edition::parse();
     let (name, sub_matches) = matches.subcommand().expect("clap requires a subcommand");
-    match arguments::run(name, sub_matches, service_keys()) {
+    match arguments::run(name, sub_matches, service_keys(), edition::COUNT_PRODUCERS) {
         Some(result) => finish(result),
         None => edition::run(&matches).unwrap_or_else(|error| error.exit()),
     }

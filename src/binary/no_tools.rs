@@ -8,10 +8,13 @@ use std::process::ExitCode;
 
 use anyhow::bail;
 use clap::{ArgMatches, Command};
-use tailwater_node::Node;
+use tailwater_node::{Node, ProducerCounter, exit_with_parent};
 use tailwater_settings::CommandLine;
 
 use super::{command, finish, service_keys};
+
+/// This edition has no client for the admin API, so `tune --like` cannot count connections.
+pub(super) const COUNT_PRODUCERS: Option<ProducerCounter> = None;
 
 /// Adds no commands.
 pub(super) fn augment(root: Command) -> Command {
@@ -33,6 +36,7 @@ pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
 
 /// Runs the broker until it is stopped.
 fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
+    exit_with_parent();
     let line = CommandLine::of(matches, service_keys());
     let node = Node::configure(&line, matches.get_flag("secure"))?;
 

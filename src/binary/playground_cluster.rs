@@ -25,19 +25,15 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail};
-use rustix::process::{Signal, set_parent_process_death_signal};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
-use tailwater_node::{ADMIN_DEFAULT, cpus_by_preference, key_variables};
+use tailwater_node::{ADMIN_DEFAULT, CHILD_MARKER, cpus_by_preference, key_variables};
 use tailwater_service_host::{NO_SERVICES, PlaygroundNode, ServicesPlan};
 use tailwater_settings::{CommandLine, logging, parse_listen_address};
 use tailwater_terminal::{ServiceLink, build_line, print_banner, service_lines, version};
 
 use super::playground::Playground;
 use crate::catalog;
-
-/// The environment variable that marks a process as a node of a playground.
-const NODE_MARKER: &str = "_TAILWATER_PLAYGROUND_NODE";
 
 /// The interval between checks of the nodes and of pending signals.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -76,14 +72,6 @@ enum Startup {
     Ready,
     /// A signal asked this process to exit.
     Interrupted,
-}
-
-/// Makes the kernel kill this process when its parent exits, if it is a node of a playground.
-pub(crate) fn exit_with_parent() {
-    if std::env::var_os(NODE_MARKER).is_some() {
-        // Ignore a failure. The signal is only needed if the parent is killed before its nodes.
-        let _unsupported = set_parent_process_death_signal(Some(Signal::KILL));
-    }
 }
 
 /// Runs `count` nodes until SIGTERM, SIGINT or SIGHUP.
@@ -260,7 +248,7 @@ fn serve_command(program: &Path, default_flags: &[(&str, String)], line: &Comman
     let mut command = Command::new(program);
     command
         .arg("serve")
-        .env(NODE_MARKER, "1")
+        .env(CHILD_MARKER, "1")
         .stdin(Stdio::null());
 
     // Pass a default only if the user has not given the same flag.

@@ -11,7 +11,6 @@ use tailwater_service_host::{BrokerListener, ParentBroker, ServicesPlan, Supervi
 use tailwater_settings::CommandLine;
 
 use super::playground::Playground;
-use super::playground_cluster;
 use crate::catalog;
 
 /// Runs the broker until SIGTERM or SIGINT.
@@ -26,8 +25,9 @@ pub(super) fn serve(
         playground.add_flags(&mut line);
     }
 
-    // If this process is one node of a playground cluster, make it exit with its supervisor.
-    playground_cluster::exit_with_parent();
+    // If this process is a node of a playground cluster or a scratch broker, make it exit with its
+    // parent.
+    tailwater_node::exit_with_parent();
 
     // Plan the services before starting the broker, which needs their URLs and admin token. The
     // services do not inherit the environment variables that hold the broker's keys.

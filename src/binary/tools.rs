@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgAction, ArgMatches, Args as _, Command, FromArgMatches as _, value_parser};
 use tailwater_cli::{self as cli, Confirmation, canonical_arguments};
-use tailwater_node::{Quickstart, Recover, Restore};
+use tailwater_node::{ProducerCounter, Quickstart, Recover, Restore};
 use tailwater_service_host::{command as services, is_memory_short};
 use tailwater_settings::CommandLine;
 
@@ -35,6 +35,9 @@ const SERVICES_SHORT_TRIM_INTERVAL: Duration = Duration::from_secs(1);
 const LOAD_TRANSFORM: Option<cli::TransformLoader> = Some(tailwater_analytics::load_transform);
 #[cfg(not(feature = "analytics"))]
 const LOAD_TRANSFORM: Option<cli::TransformLoader> = None;
+
+/// The function with which `tune --like` asks the brokers' admin APIs for their connections.
+pub(super) const COUNT_PRODUCERS: Option<ProducerCounter> = Some(cli::producer_connections);
 
 /// Adds this edition's commands and flags to those of the node.
 pub(super) fn augment(root: Command) -> Command {

@@ -10,8 +10,8 @@ use tailwater_client::{
 };
 
 use crate::clock::wait_until;
-use crate::load::ClientSecurity;
 use crate::load::frames::{Api, FETCH, PRODUCE};
+use crate::security::ClientSecurity;
 
 /// ListOffsets key and version. The request succeeds only once a partition's leader is serving.
 const LIST_OFFSETS: Api = Api { key: 2, version: 1 };

@@ -17,6 +17,9 @@ use crate::deployment::Topic;
 use crate::load::frames::{FetchFrame, ProduceFrame};
 use crate::load::{RequestShape, responses};
 
+/// The client ID of all requests.
+pub(crate) const CLIENT_ID: &str = "tailwater-perf";
+
 /// A producer that sends the same acks=all request again and again: one record for each partition
 /// of a topic.
 pub(crate) struct SyncProducer {
@@ -35,7 +38,7 @@ impl SyncProducer {
 
         // Encode the request once, with acks=all (-1). Its batches go to the partitions from 0 on,
         // and its correlation ID and send time stay 0.
-        let mut frame = ProduceFrame::new(&topic.name, -1, shape, 0)?;
+        let mut frame = ProduceFrame::new(CLIENT_ID, &topic.name, -1, shape, 0)?;
         frame.stamp(0, 0, topic.partitions, 0);
         let client = BrokerClient::new(topic.leader);
         Ok(Self { client, frame })
@@ -66,7 +69,7 @@ impl SyncConsumer {
     pub(crate) fn new(addr: SocketAddr, topic: &str, partition: usize, wait_ms: i32) -> Self {
         Self {
             client: BrokerClient::new(addr),
-            frame: FetchFrame::new(topic, partition..partition + 1, wait_ms, 1 << 20),
+            frame: FetchFrame::new(CLIENT_ID, topic, &[partition], wait_ms, 1 << 20),
             offset: 0,
         }
     }

@@ -114,7 +114,7 @@ impl BrokerClient {
     }
 
     pub(crate) fn send<Q: Request>(&mut self, version: i16, request: &Q) -> Result<()> {
-        let client_id = StrBytes::from_static_str("tailwater-perf");
+        let client_id = StrBytes::from_static_str(super::CLIENT_ID);
         self.send_frame(&frame_of(version, 0, &client_id, request)?)
     }
 

@@ -35,7 +35,7 @@ pub(crate) use self::setup::{Placement, Setup, System};
 pub(crate) use self::testbed::Testbed;
 use crate::client::{BrokerClient, ControlClient, NewTopic, Prober};
 use crate::clock::{now_ns, retry, timed};
-use crate::load::ClientSecurity;
+use crate::security::ClientSecurity;
 use crate::{http, machine};
 
 /// The interval between checks for disk space that deleted topics are still freeing, and the

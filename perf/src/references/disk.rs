@@ -225,7 +225,7 @@ mod tests {
         let disk = RawDisk::new(dir.path()).unwrap();
         let cpu = machine::usable_cpus().unwrap()[0];
         let times = disk.run(cpu, cpu, 1_000_000).unwrap();
-        assert!(times.len() > 0 && times.ns(0.5) > 0);
+        assert!(!times.is_empty() && times.ns(0.5) > 0);
         assert_eq!(std::fs::metadata(&disk.path).unwrap().len(), FILE_BYTES);
         assert!(disk.reads(cpu, 1_000_000).unwrap() > 0.0);
         let at = disk.run_at(1000, cpu, cpu, 20_000_000).unwrap();

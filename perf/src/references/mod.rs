@@ -252,7 +252,7 @@ mod tests {
             wait: WaitMode::Park,
         };
         let times = round_trips(trip, cpus[0], cpus[cpus.len() - 1], 1_000_000).unwrap();
-        assert!(times.len() > 0 && times.ns(0.5) > 0);
+        assert!(!times.is_empty() && times.ns(0.5) > 0);
     }
 
     #[test]

@@ -7,21 +7,20 @@
 
 mod bars;
 pub(crate) mod builds;
-mod chart;
 mod headline;
-mod page;
-mod recommendation;
 mod section;
 
 use std::fs;
 
 use anyhow::Result;
+pub(crate) use tailwater_load::report::number;
+use tailwater_load::report::page::{self, Page, escape};
+use tailwater_load::report::{chart, summary};
 
-use self::page::{Page, escape};
 use self::section::Section;
 use crate::deployment::System;
 use crate::scenarios::{self, Scenario};
-use crate::statistics::{ROUNDS_MIN, Ratio, median, range, ratio};
+use crate::statistics::{ROUNDS_MIN, Ratio, ratio};
 use crate::store::{Outcome, ResultStore};
 
 /// Writes `report.md`, `report.html` and the charts to the results directory, and returns the
@@ -55,9 +54,6 @@ pub(crate) fn write(store: &ResultStore) -> Result<String> {
         Section { rows, store }.write(&mut page)?;
     }
     write_targets(&mut page, &rows, &table, store);
-    for advice in recommendation::all(&rows, store) {
-        page.text(&advice);
-    }
 
     fs::write(store.dir.join("report.md"), &page.markdown)?;
     let path = store.dir.join("report.html");
@@ -149,43 +145,6 @@ pub(crate) fn line(outcome: &Outcome) -> String {
     }
 }
 
-/// Formats the median, followed by the range if the values differ.
-fn summary(values: &[f64]) -> String {
-    if values.is_empty() {
-        return String::new();
-    }
-    let extremes = range(values);
-    let [middle, least, most] = [median(values), extremes.least, extremes.most].map(number);
-    if least == most {
-        middle
-    } else {
-        format!("{middle} ({least}–{most})")
-    }
-}
-
-/// Formats a number with three significant digits, or as an integer from 100 up.
-pub(crate) fn number(value: f64) -> String {
-    match value.abs() {
-        v if v >= 100.0 => thousands(value),
-        v if v >= 10.0 => format!("{value:.1}"),
-        v if v > 0.0 => format!("{value:.2}"),
-        _ => "0".to_owned(),
-    }
-}
-
-/// Formats a number as an integer with thousands separators.
-fn thousands(value: f64) -> String {
-    let digits = format!("{value:.0}");
-    let mut out = String::new();
-    for (index, digit) in digits.chars().enumerate() {
-        if index > 0 && (digits.len() - index).is_multiple_of(3) && !out.ends_with('-') {
-            out.push(',');
-        }
-        out.push(digit);
-    }
-    out
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -215,15 +174,5 @@ mod tests {
         }
         let chart = fs::read_to_string(dir.path().join("rate.svg")).unwrap();
         assert!(chart.contains("unoptimized build"));
-    }
-
-    #[test]
-    fn formats_numbers_and_computes_medians() {
-        assert_eq!(
-            [0.0, 1.234, 56.78, 999.4, 1_234_567.0].map(number),
-            ["0", "1.23", "56.8", "999", "1,234,567"]
-        );
-        assert_eq!(median(&[3.0, 1.0, 2.0]), 2.0);
-        assert_eq!(median(&[4.0, 1.0]), 2.5);
     }
 }

@@ -156,20 +156,17 @@ impl Section<'_> {
 
     /// Returns the chart of each measurement's latency distribution.
     fn percentiles(&self) -> Result<Chart> {
-        let (names, quantiles): (Vec<_>, Vec<_>) =
-            QUANTILES.into_iter().chain([("max", 1.0)]).unzip();
         let mut lines = Vec::new();
         for (row, system) in self.measurements() {
             let histograms = self.store.histograms(&row.id, system)?;
             if let Some(times) = histograms.get(LATENCY).or(histograms.get(END_TO_END)) {
-                let values = quantiles.iter().map(|quantile| times.us(*quantile));
-                lines.push(Line {
-                    name: self.title(row, system),
-                    points: (0..).map(f64::from).zip(values).collect(),
-                });
+                lines.push(Line::percentiles(self.title(row, system), times));
             }
         }
-        Ok(self.chart("us", &names, lines))
+        Ok(Chart {
+            x: Axis::percentiles(),
+            ..self.chart("us", &[], lines)
+        })
     }
 
     /// Returns the chart of `metrics` over a swept value, which is the last part of each scenario's

@@ -45,7 +45,7 @@ pub(crate) enum Group {
     Cluster,
     /// Flushes, idle cost, startup, compaction, scrapes, groups, transactions and tiered storage.
     Parts,
-    /// A sweep of each tuning setting, with a recommendation for `--shards` and `--poll`.
+    /// A sweep of each tuning setting.
     Tune,
     /// The cost of TLS, beside Kafka.
     Tls,

@@ -145,7 +145,7 @@ const MANY: usize = 1 << 10;
 
 impl Server {
     fn new(listener: TcpListener, addr: SocketAddr, plan: &SinkPlan) -> anyhow::Result<Self> {
-        let poller = Poller::new(plan.wait, MANY)?;
+        let mut poller = Poller::new(plan.wait, MANY)?;
         poller.add(listener.as_fd(), LISTENER)?;
         Ok(Self {
             listener,

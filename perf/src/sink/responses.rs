@@ -242,12 +242,16 @@ fn log_timestamps(request: &ProduceRequest, log: &mut Vec<HandledRecord>) -> any
     let handled_ns = clock::now_ns();
     for partition in request.topics.iter().flat_map(|topic| &topic.partitions) {
         let records = partition.records.as_deref().unwrap_or_default();
-        frames::read_stamps(records, |stamp_ns| {
-            log.push(HandledRecord {
-                stamp_ns,
-                handled_ns,
-            })
-        })?;
+        frames::read_stamps(
+            records,
+            &mut tailwater_record::Workspace::new(),
+            |stamp_ns| {
+                log.push(HandledRecord {
+                    stamp_ns,
+                    handled_ns,
+                })
+            },
+        )?;
     }
     Ok(())
 }

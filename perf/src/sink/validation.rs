@@ -5,10 +5,10 @@
 use super::*;
 use crate::clock::SECOND_NS;
 use crate::histogram::LatencyHistogram;
-use crate::load::ClientSecurity;
 use crate::load::LoadResult;
 use crate::load::frames::RequestShape;
-use crate::load::{self, Load, LoadMode};
+use crate::load::{self, Load, LoadMode, Threads};
+use crate::security::ClientSecurity;
 
 const STALL: Stall = Stall {
     after_ns: SECOND_NS / 2,
@@ -25,8 +25,8 @@ fn measured(mode: LoadMode, acks: i16, wait: WaitMode) -> (LoadResult, SinkLog) 
     };
     let sink = Sink::start(sink).unwrap();
     let load = Load {
-        addr: sink.addr,
-        security: ClientSecurity::default(),
+        client: ClientSecurity::default().config(sink.addr),
+        leaders: Vec::new(),
         topic: "stalled".to_owned(),
         partitions: 1,
         acks,
@@ -44,7 +44,9 @@ fn measured(mode: LoadMode, acks: i16, wait: WaitMode) -> (LoadResult, SinkLog) 
         mode,
         wait,
         readers: Vec::new(),
-        cpus: machine::usable_cpus().unwrap()[..1].to_vec(),
+        threads: Threads::Pinned(machine::usable_cpus().unwrap()[..1].to_vec()),
+        drain_ns: load::DRAIN_NS,
+        intervals: 0,
         warm_up_ns: 0,
         duration_ns: 3 * SECOND_NS / 2,
     };
@@ -120,8 +122,8 @@ fn keeps_schedule_with_acks_0() {
 #[test]
 fn rejects_closed_loop_with_acks_0() {
     let load = Load {
-        addr: SocketAddr::from(([127, 0, 0, 1], 1)),
-        security: ClientSecurity::default(),
+        client: ClientSecurity::default().config(SocketAddr::from(([127, 0, 0, 1], 1))),
+        leaders: Vec::new(),
         topic: String::new(),
         partitions: 1,
         acks: 0,
@@ -135,7 +137,9 @@ fn rejects_closed_loop_with_acks_0() {
         mode: LoadMode::Closed { depth: 1 },
         wait: WaitMode::Park,
         readers: Vec::new(),
-        cpus: vec![0],
+        threads: Threads::Pinned(vec![0]),
+        drain_ns: load::DRAIN_NS,
+        intervals: 0,
         warm_up_ns: 0,
         duration_ns: 0,
     };

@@ -53,7 +53,7 @@ fn timestamp_ms(number: usize, records: usize) -> i64 {
 /// Generates an order as JSON.
 fn order(id: usize, noise: &mut SplitMix64) -> String {
     let [item, count, euros, cents, status, door] =
-        [128, 8, 512, 64, 4, 1024].map(|limit| noise.next() % limit);
+        [128, 8, 512, 64, 4, 1024].map(|limit| noise.next_u64() % limit);
     let status = ["new", "paid", "shipped", "failed"][status as usize];
     let customer = id % 10_000;
     let count = count + 1;

@@ -185,7 +185,7 @@ pub(crate) fn librdkafka(
         .set("bootstrap.servers", addr.to_string())
         .create_with_context(deliveries.clone())?;
     let mut noise = crate::load::frames::SplitMix64::new(1);
-    let value: Vec<u8> = (0..VALUE_BYTES).map(|_| noise.next() as u8).collect();
+    let value: Vec<u8> = (0..VALUE_BYTES).map(|_| noise.next_u64() as u8).collect();
 
     let began = Instant::now();
 

@@ -2,7 +2,6 @@
 //! starts one thread for each topic, and returns the bytes that they read.
 
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -64,13 +63,13 @@ impl Consumer {
     fn read(self, topic: &Topic, window: Window) -> Result<u64> {
         machine::pin(topic.client_cpus[0])?;
         let plan = super::traffic::reader(topic, self.reads);
-        let mut reader = Reader::open(topic.leader, &topic.security, &plan)?;
+        let mut reader = Reader::open(&topic.security.config(topic.leader), &plan)?;
         let mut poller = Poller::new(self.wait, 1)?;
         poller.add(&reader.connection.stream, 0)?;
 
         // The recorder only counts bytes: there are no end-to-end latencies and no produce
         // responses.
-        let mut recorder = LoadRecorder::new(window, window.begin_ns, Arc::default(), false, false);
+        let mut recorder = LoadRecorder::new(window, window.begin_ns, false);
 
         reader.send_request()?;
         while now_ns() < window.end_ns && recorder.progress().caught_up_ns.is_none() {

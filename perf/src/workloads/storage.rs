@@ -98,7 +98,7 @@ pub(super) fn keyed_batch(seed: u64) -> Bytes {
     let mut noise = SplitMix64::new(seed);
     let mut builder = BatchBuilder::new();
     for _ in 0..280 {
-        let key = format!("key-{:07}", noise.next() % 100_000);
+        let key = format!("key-{:07}", noise.next_u64() % 100_000);
         builder.push(NewRecord {
             timestamp: unix_ms(),
             key: Some(key.as_bytes()),

@@ -10,12 +10,15 @@ use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+pub(crate) use tailwater_load::workload::SUSTAINED;
 
 use super::consumer::Consumer;
 use crate::clock::nanos;
 use crate::deployment::{Deployment, JitCompilers, System, Topic, TopicConfigs};
 use crate::histogram::LatencyHistogram;
-use crate::load::{self, Load, LoadMode, LoadResult, ReadMode, ReaderPlan, RequestShape, WaitMode};
+use crate::load::{
+    self, Load, LoadMode, LoadResult, ReadMode, ReaderPlan, RequestShape, Threads, WaitMode,
+};
 use crate::machine::{files_below, in_parallel};
 use crate::sample::{self, Sample};
 use crate::settings::BrokerKind;
@@ -34,8 +37,6 @@ pub(super) const DEFERRED_WORK: Duration = Duration::from_secs(1);
 /// The share of a cold reader's bytes that must come from the disk. Below it, the result would
 /// describe a cache.
 const FROM_DISK_MIN: f64 = 0.75;
-/// The share of an offered rate that a broker must acknowledge for the rate to count as sustained.
-pub(crate) const SUSTAINED: f64 = 0.95;
 
 /// A consumer of old data, with the size of that data in MiB.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -184,8 +185,8 @@ impl Traffic {
 
     pub(super) fn load(&self, topic: &Topic, duration: Duration) -> Load {
         Load {
-            addr: topic.leader,
-            security: topic.security.clone(),
+            client: topic.security.config(topic.leader),
+            leaders: Vec::new(),
             topic: topic.name.clone(),
             partitions: topic.partitions,
             acks: self.acks,
@@ -194,9 +195,11 @@ impl Traffic {
             mode: self.mode,
             wait: self.wait,
             readers: vec![reader(topic, ReadMode::Tail); self.consumers],
-            cpus: topic.client_cpus.clone(),
+            threads: Threads::Pinned(topic.client_cpus.clone()),
             warm_up_ns: 0,
             duration_ns: nanos(duration),
+            drain_ns: load::DRAIN_NS,
+            intervals: 0,
         }
     }
 
@@ -365,7 +368,8 @@ pub(super) fn reader(topic: &Topic, reads: ReadMode) -> ReaderPlan {
 /// Returns the histograms of a load, and what is needed to judge them.
 pub(super) fn latencies(result: &LoadResult) -> Sample {
     let pauses = result.pauses.as_ref();
-    let unread = (result.consume.len() > 0).then_some(result.unread as f64);
+    let errors: u64 = result.errors.values().sum();
+    let unread = (!result.consume.is_empty()).then_some(result.unread as f64);
     Sample::of_latency(&result.latency)
         .with_percentiles(sample::END_TO_END, &result.consume)
         .with_histogram("send delay", &result.send_delay)
@@ -380,6 +384,10 @@ pub(super) fn latencies(result: &LoadResult) -> Sample {
         )
         .with("requests without response", result.outstanding as f64)
         .with("unread records", unread)
+        .with(
+            "errors that were retried",
+            (errors > 0).then_some(errors as f64),
+        )
 }
 
 /// Fails unless most of the consumed bytes came from the disk.

@@ -83,6 +83,7 @@ use tailwater_terminal::{Usage, notice};
 
 pub use crate::analytics::TransformLoader;
 pub use apply::apply_remote_file;
+pub use bench::producer_connections;
 pub use check::UNKNOWN;
 pub use cluster::Confirmation;
 pub use completions::complete;
@@ -96,7 +97,8 @@ const TOPIC_UNKNOWN: i16 = 3;
 const FAILURE: u8 = 1;
 const USAGE_ERROR: u8 = 2;
 const NO_RESPONSE: u8 = 3;
-/// Exit code of `apply --diff` when the cluster differs from the file.
+/// Exit code of `apply --diff` when the cluster differs from the file, and of `bench --baseline`
+/// when the results have become worse.
 const DIFFERS: u8 = 4;
 
 /// A Kafka-compatible broker with predictable tail latency
@@ -240,6 +242,7 @@ fn exit_code(error: &anyhow::Error) -> u8 {
         None if matches!(error.downcast_ref(), Some(RegistryError::Unreachable(_))) => NO_RESPONSE,
         None if matches!(error.downcast_ref(), Some(AnalyticsError::Unreachable(_))) => NO_RESPONSE,
         None if error.downcast_ref::<apply::Differs>().is_some() => DIFFERS,
+        None if error.is::<bench::Regression>() => DIFFERS,
         None => FAILURE,
     }
 }

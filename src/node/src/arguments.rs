@@ -14,7 +14,7 @@ use tailwater_settings::{CommandLine, Key, example};
 
 use crate::encryption::{KeyArgs, KeysCommand};
 use crate::report_format::{ReportFormat, print_output};
-use crate::tune::Tune;
+use crate::tune::{ProducerCounter, Tune};
 use crate::{boot, doctor, verify, verify_bucket};
 
 /// Adds the commands to `root`.
@@ -46,11 +46,12 @@ pub fn with_serve_flags(command: Command, service_keys: &'static [Key]) -> Comma
 /// Runs the command `name`. Returns `None` if the caller must run the command itself, which is the
 /// case for `serve` and for any command that this module does not define.
 ///
-/// A usage error exits the process.
+/// `count_producers` is for `tune --like`. A usage error exits the process.
 pub fn run(
     name: &str,
     matches: &ArgMatches,
     service_keys: &'static [Key],
+    count_producers: Option<ProducerCounter>,
 ) -> Option<anyhow::Result<()>> {
     Some(match name {
         "config" => {
@@ -65,7 +66,7 @@ pub fn run(
         ),
         "tune" => Tune::from_arg_matches(matches)
             .unwrap_or_else(|error| error.exit())
-            .run(&CommandLine::of(matches, service_keys)),
+            .run(&CommandLine::of(matches, service_keys), count_producers),
         "keys" => KeysCommand::of(matches)
             .unwrap_or_else(|error| error.exit())
             .run(),
@@ -112,8 +113,8 @@ fn doctor_command(service_keys: &'static [Key]) -> Command {
 }
 
 fn tune_command(service_keys: &'static [Key]) -> Command {
-    let about = "Measure the disk and the network, and print the broker and host settings that \
-                 suit them. Saturates the disk, so stop the broker first";
+    let about = "Find the best settings for this host and a workload, by experiments on scratch \
+                 brokers. Saturates the disk, so stop the broker first";
     CommandLine::augment(
         Tune::augment_args(Command::new("tune")).about(about),
         service_keys,

@@ -24,6 +24,7 @@ pub mod arguments;
 mod banner;
 mod boot;
 mod broker_metrics;
+mod child_process;
 mod cpu_claims;
 mod diagnostics;
 mod doctor;
@@ -49,12 +50,14 @@ mod verify_bucket;
 mod verify_ends;
 
 pub use boot::{cpus_by_preference, settings};
+pub use child_process::{CHILD_MARKER, exit_with_parent};
 pub use cpu_claims::CpuClaims;
 pub use encryption::key_variables;
 pub use quickstart::Quickstart;
 pub use recover::Recover;
 pub use restore::Restore;
 pub use serve::{Node, RunningNode};
+pub use tune::ProducerCounter;
 
 /// The admin API's usual address, at which the commands look for it.
 pub const ADMIN_DEFAULT: &str = "127.0.0.1:9644";

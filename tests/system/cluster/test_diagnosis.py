@@ -231,8 +231,8 @@ def test_names_the_pause_of_each_broker(deploy):
 @pytest.mark.slow
 def test_broker_starts_with_the_settings_of_tune(broker):
     file = broker.work / "tuned.toml"
-    file.write_bytes(broker.cli.run("tune", "--seconds", 1, "--data-dir", broker.node.data))
-    assert "\nshards = " in file.read_text() and not broker.node.data.exists()
+    file.write_bytes(broker.cli.run("tune", "--budget", "0s", "--seconds", 1, "--data-dir", broker.node.data))
+    assert "\ndata-dir = " in file.read_text() and not broker.node.data.exists()
     broker.start("--config", file)
     broker.cli.run("tune", "--data-dir", broker.node.data, status=1, says="stop it first")
 

@@ -185,7 +185,7 @@ def test_bench(cli):
             assert 0 < row["p50_us"] <= row["p99_us"] <= row["p999_us"] <= row["max_us"], row
     [row] = cli.rows("bench", "latency", *BRIEF, "--rate", "max", "--acks", 1, "--size", "4KiB")
     assert (row["rate"], row["acks"], row["size"], row["errors"]) == (None, "1", 4096, 0), row
-    for wrong in (["nothing"], [], ["latency", "--rate", 0], ["latency", "-d", "0s"], ["end-to-end", "--size", 7]):
+    for wrong in (["nothing"], ["latency", "--rate", 0], ["latency", "-d", "0s"], ["end-to-end", "--size", 7]):
         cli.run("bench", *wrong, status=2)
     cli.run("bench", "latency", "-b", "127.0.0.1:1", status=3)
     cli.run("bench", "latency", "--replication-factor", 9, status=1, says="INVALID_REPLICATION_FACTOR")
@@ -216,7 +216,8 @@ def bench_with_faults(cli, node, seconds):
         "json",
     ]
     with running(cli.start(*words)) as load:
-        topic = re.search(r"tailwater-bench-\w+", load.stderr.readline().decode())[0]
+        # An unoptimized build prints warnings first.
+        topic = next(word for line in load.stderr for word in line.decode().split() if "tailwater-bench-" in word)
         has_records = lambda: cli.start("consume", topic, "-n", 2, "-f", "%o", "-b", address).communicate()[0] == b"01"
         wait_until("the load has started", lambda: has_records() or load.poll() is not None)
         # The sleep is the injected fault.

@@ -84,7 +84,9 @@ def test_offline_reports(work, started):
     assert report["problems"] == [] and report["wal_files"] > 0, report
     assert cli.rows("verify", bucket)["metadata_backups"] > 0
     assert cli.rows("restore", bucket, "--dry-run")["dry_run"]
-    assert cli.rows("tune", "--data-dir", data, "--seconds", 1, "--shards", 1)["settings"]["shards"] == 1
+    assert (
+        cli.rows("tune", "--data-dir", data, "--budget", "0s", "--seconds", 1, "--shards", 1)["settings"]["shards"] == 1
+    )
     unread = cli.start("verify", data)
     unread.stdout.close()
     assert unread.wait(60) == 0, unread.stderr.read()

@@ -1,111 +1,94 @@
-//! `bench`: runs a predefined workload against any Kafka-compatible broker, on a temporary topic.
+//! `bench`: runs a workload against any Kafka-compatible broker, on a temporary topic.
 //!
-//! [`Bench::run`] creates the topic, starts the threads (`workers`), waits in [`measure`], deletes
-//! the topic and prints the results (`report`). A workload with a rate is an *open loop*: each
-//! record is due at a fixed time (`schedule`), and its latency counts from that time (`tally`), so
-//! a stalled broker cannot hide its delays by slowing the producers down.
+//! [`Bench::run`] chooses the workload, and a [`Runner`] runs it once, or at several rates for
+//! `--max-p99` (`search`). The result is printed (`report`), and saved or compared (`baseline`).
+//! The load generator is that of `tailwater_load`.
 
-mod profiles;
+mod baseline;
+mod brokers;
 mod report;
-mod schedule;
-mod tally;
-mod workers;
+mod runner;
+mod search;
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::thread::{JoinHandle, sleep};
-use std::time::{Duration, Instant};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
-use bytesize::ByteSize;
-use clap::builder::PossibleValuesParser;
+use anyhow::{Context as _, bail, ensure};
 use clap::{Args, value_parser};
 use jiff::SignedDuration;
-use tailwater_client::security::random_bytes;
-use tailwater_client::{Acks, NewTopic, block_on};
+use tailwater_load::workload::{Profile, Timing, Workload, WorkloadArgs};
 use tailwater_settings::client::Target;
-use tailwater_settings::{ValueError, keyword, number, size};
-use tailwater_terminal::{Progress, Usage, counted, notice};
+use tailwater_terminal::{Usage, notice};
 
-use super::TOPIC_UNKNOWN;
 use super::interrupt::Interrupt;
 use super::output::Output;
 use crate::unoptimized;
-use profiles::{Load, PROFILES};
-use report::Measurement;
-use workers::{Run, STAMP_BYTES};
+pub(crate) use baseline::Regression;
+use baseline::SavedRun;
+pub use brokers::producer_connections;
+use runner::{BenchRun, Runner};
+use search::RateSearch;
 
-const TOPIC_PREFIX: &str = "tailwater-bench-";
-
-/// The topic's retention, which frees the disk if the command is killed before it can delete the
-/// topic.
-const RETENTION: Duration = Duration::from_hours(1);
+const PROFILE_DEFAULT: &str = "latency";
+const TIMING_DEFAULT: Timing = Timing {
+    warm_up: Duration::from_secs(2),
+    duration: Duration::from_secs(10),
+};
+const TIME_MAX: Duration = Duration::from_hours(24);
 
 /// How long after the measured time the outstanding records may take to complete.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How often signals and the threads' progress are checked.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-const RECORD_BYTES_MAX: u64 = 16 << 20;
-const RATE_MAX: u64 = 100_000_000;
-const TIME_MAX: Duration = Duration::from_hours(24);
+/// The rate at which `--max-p99` starts if the workload has none.
+const SEARCH_RATE_DEFAULT: u64 = 10_000;
 
 /// Arguments of `bench`.
 #[derive(Debug, Args)]
 pub(crate) struct Bench {
-    /// Load profile to run
-    #[arg(
-        value_name = "LOAD",
-        required_unless_present = "list",
-        value_parser = PossibleValuesParser::new(PROFILES.iter().map(|profile| profile.name))
-    )]
-    load: Option<String>,
-    /// List the load profiles with their settings
+    #[command(flatten)]
+    workload: WorkloadArgs,
+    /// List the load profiles with their settings. The default profile is `latency`
     #[arg(long, conflicts_with = "load")]
     list: bool,
+    /// Replication factor of the temporary topic [default: the cluster's]
+    #[arg(short, long, value_name = "N", value_parser = value_parser!(i16).range(1..))]
+    replication_factor: Option<i16>,
     /// Measured time, such as 30s or 5m [default: 10s]
     #[arg(short, long, value_name = "TIME", value_parser = parse_time)]
     duration: Option<Duration>,
     /// Time under load before the measurement starts [default: 2s]
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     warm_up: Option<Duration>,
-    /// Records per second over all producers, or `max` to send as fast as the broker acknowledges
-    #[arg(long, value_name = "N|max", value_parser = parse_rate)]
-    rate: Option<Rate>,
-    /// Size of each record's value, such as 100 or 4KiB
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
-    size: Option<usize>,
-    /// Required acknowledgements: all, 1 or 0
-    #[arg(long, value_parser = parse_acks, allow_negative_numbers = true)]
-    acks: Option<Acks>,
-    /// Number of producers, each with its own thread and connections
-    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=1_000))]
-    producers: Option<u32>,
-    /// Partition count of the temporary topic
-    #[arg(short, long, value_name = "N", value_parser = value_parser!(i32).range(1..=10_000))]
-    partitions: Option<i32>,
-    /// Replication factor of the temporary topic [default: the cluster's]
-    #[arg(short, long, value_name = "N", value_parser = value_parser!(i16).range(1..))]
-    replication_factor: Option<i16>,
+    /// Find the highest rate at which the p99 latency is at most this, such as 5ms. With consumers,
+    /// the limit is for end-to-end latency
+    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "baseline")]
+    max_p99: Option<Duration>,
+    /// Save the results, with the brokers' settings, CPU use and latency stages, as JSON
+    #[arg(long, value_name = "FILE")]
+    save: Option<PathBuf>,
+    /// Compare with the results that --save wrote, and exit with status 4 if they have become
+    /// worse. Without LOAD, repeat their workload
+    #[arg(long, value_name = "FILE")]
+    baseline: Option<PathBuf>,
+    /// Smallest difference from the baseline that counts, in percent [default: 20]
+    #[arg(long, value_name = "PERCENT", requires = "baseline", value_parser = value_parser!(u16))]
+    tolerance: Option<u16>,
+    /// Write the latencies as an HdrHistogram interval log, in nanoseconds
+    #[arg(long, value_name = "FILE")]
+    hdr_log: Option<PathBuf>,
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
     target: Target,
 }
 
-/// The value of `--rate`: records per second, or `None` for no limit.
-#[derive(Debug, Clone, Copy)]
-struct Rate(Option<u64>);
-
-fn parse_rate(text: &str) -> anyhow::Result<Rate> {
-    match text {
-        "max" => Ok(Rate(None)),
-        _ => Ok(Rate(Some(
-            number(text, 1, RATE_MAX).map_err(|expected| anyhow::anyhow!("{expected}, or max"))?,
-        ))),
-    }
+/// What to run.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+struct BenchPlan {
+    /// The name of the profile from which the workload started.
+    profile: String,
+    workload: Workload,
+    timing: Timing,
+    replication_factor: Option<i16>,
 }
 
 fn parse_time(text: &str) -> anyhow::Result<Duration> {
@@ -115,208 +98,146 @@ fn parse_time(text: &str) -> anyhow::Result<Duration> {
         .context("expected a time such as 500ms, 30s or 5m, at most 24h")
 }
 
-fn parse_size(text: &str) -> anyhow::Result<usize> {
-    match size(text) {
-        Ok(bytes @ ..=RECORD_BYTES_MAX) => Ok(bytes as usize),
-        _ => anyhow::bail!("expected a size such as 100 or 4KiB, at most 16MiB"),
-    }
-}
-
-fn parse_acks(text: &str) -> Result<Acks, ValueError> {
-    keyword(
-        text,
-        &[
-            ("all", Acks::All),
-            ("-1", Acks::All),
-            ("1", Acks::Leader),
-            ("0", Acks::None),
-        ],
-    )
-}
-
 impl Bench {
     pub(super) fn run(&self) -> anyhow::Result<()> {
-        // `--list` conflicts with the name of a profile, so no profile is found in that case.
-        let named = PROFILES
-            .iter()
-            .find(|profile| Some(profile.name) == self.load.as_deref());
-        let Some(profile) = named else {
+        if self.list {
             return report::print_profiles(&self.output);
-        };
-        let load = self.with_overrides(profile.load)?;
+        }
         if self.output.is_help() {
-            return report::print(&self.output, profile.name, &load, &[]);
+            return report::print_help(&self.output);
         }
 
-        let topic = format!("{TOPIC_PREFIX}{:016x}", u64::from_ne_bytes(random_bytes()));
-        let run = Arc::new(Run::new(load, self.target.config()?, &topic));
-        let mut client = self.target.connect()?;
+        // Find every mistake in the arguments before the load starts.
+        let baseline = self.baseline.as_deref().map(SavedRun::read).transpose()?;
+        let plan = self.plan(baseline.as_ref())?;
+        if let Some(baseline) = &baseline {
+            baseline.check_comparable(&plan)?;
+        }
+        for path in self.save.iter().chain(&self.hdr_log) {
+            check_writable(path)?;
+        }
+        self.target.connect()?;
 
         // Warn if this program or a broker is a debug build, whose results are not representative.
         unoptimized::warn_of_client_and_brokers(self.target.config()?);
-        let interrupt = Interrupt::catch()?;
-        notice!(
-            "{}: {}, on the temporary topic {topic}",
-            profile.name,
-            describe(&load)
-        );
-
-        // Create the topic and run the workload.
-        let new_topic = NewTopic {
-            name: topic.clone(),
-            partitions: Some(load.partitions),
-            replicas: self.replication_factor,
-            configs: vec![("retention.ms".to_owned(), RETENTION.as_millis().to_string())],
-        };
-        let measured = match block_on(client.create_topic(&new_topic, false)) {
-            // Only an error response proves that there is no topic to delete.
-            Err(error) if error.code().is_some() && !error.is_retriable() => {
-                return Err(error.into());
-            }
-            Err(error) => Err(error.into()),
-            Ok(()) => measure(&run, &interrupt),
+        let runner = Runner::new(&self.target, Interrupt::catch()?)?;
+        let run = match self.max_p99 {
+            Some(limit) => search(&runner, plan, limit)?,
+            None => runner.run(plan, DRAIN_TIMEOUT)?,
         };
 
-        // Delete the topic before printing anything, because a closed terminal makes printing fail.
-        run.is_stopped.store(true, Ordering::SeqCst);
-        let deleted = self.delete_topic(&topic);
-        if let Err(error) = &deleted {
-            notice!("warning: cannot delete the temporary topic: {error:#}");
-            notice!("  delete it with `tailwater topics delete {topic} --execute`");
+        // Results that omit records are printed, but neither compared nor saved.
+        let saved = SavedRun::of(&run);
+        let comparison = baseline
+            .filter(|_| run.result.is_complete())
+            .map(|baseline| baseline.compare(&saved, self.tolerance));
+        report::print(&self.output, &run, comparison.as_ref())?;
+        if let Some(path) = &self.hdr_log {
+            write(path, &report::hdr_log(&run)?)?;
         }
+        report::check(&run)?;
 
-        interrupt.terminate_if_raised();
-        let measurements = measured?;
-        report::print(&self.output, profile.name, &load, &measurements)?;
-        report::check(&measurements)?;
-        ensure!(deleted.is_ok(), "the topic {topic} was left behind");
-        Ok(())
+        if let Some(path) = &self.save {
+            write(path, &serde_json::to_vec_pretty(&saved)?)?;
+        }
+        ensure!(
+            !runner.has_left_topic.get(),
+            "a temporary topic was left behind"
+        );
+        comparison.map_or(Ok(()), |comparison| comparison.check())
     }
 
-    fn with_overrides(&self, profile: Load) -> Result<Load, Usage> {
-        let load = Load {
-            producers: self.producers.unwrap_or(profile.producers),
-            rate: self.rate.map_or(profile.rate, |Rate(rate)| rate),
-            record_bytes: self.size.unwrap_or(profile.record_bytes),
-            acks: self.acks.unwrap_or(profile.acks),
-            partitions: self.partitions.unwrap_or(profile.partitions),
-            consumes: profile.consumes,
-            warm_up: self.warm_up.unwrap_or(profile.warm_up),
-            duration: self.duration.unwrap_or(profile.duration),
+    /// Applies the flags to the named profile, or else to the plan of the baseline.
+    fn plan(&self, baseline: Option<&SavedRun>) -> Result<BenchPlan, Usage> {
+        let base = match (self.workload.load.as_deref(), baseline) {
+            (None, Some(baseline)) => baseline.plan.clone(),
+            (name, _) => {
+                let profile = Profile::named(name.unwrap_or(PROFILE_DEFAULT));
+                BenchPlan {
+                    profile: profile.name.to_owned(),
+                    workload: profile.workload(),
+                    timing: TIMING_DEFAULT,
+                    replication_factor: None,
+                }
+            }
         };
 
-        if load.duration.is_zero() {
+        let timing = Timing {
+            warm_up: self.warm_up.unwrap_or(base.timing.warm_up).min(TIME_MAX),
+            duration: self.duration.unwrap_or(base.timing.duration).min(TIME_MAX),
+        };
+        if timing.duration.is_zero() {
             return Err(Usage("--duration must be greater than 0".to_owned()));
         }
-        if load.consumes && load.record_bytes < STAMP_BYTES {
-            return Err(Usage(format!(
-                "--size must be at least {STAMP_BYTES} to measure end-to-end latency, because \
-                 each record carries a time"
-            )));
-        }
-        Ok(load)
-    }
-
-    /// Deletes the topic over a new connection, because the idle connection may have been closed
-    /// during a long benchmark.
-    fn delete_topic(&self, topic: &str) -> anyhow::Result<()> {
-        let _progress = Progress::waiting("deleting the temporary topic");
-        match block_on(self.target.connect()?.delete_topic(topic)) {
-            Err(error) if error.code() != Some(TOPIC_UNKNOWN) => Err(error.into()),
-            _ => Ok(()),
-        }
+        Ok(BenchPlan {
+            profile: base.profile,
+            workload: self.workload.apply(base.workload)?,
+            timing,
+            replication_factor: self.replication_factor.or(base.replication_factor),
+        })
     }
 }
 
-fn describe(load: &Load) -> String {
-    let rate = load
-        .rate
-        .map_or("unlimited".to_owned(), |rate| rate.to_string());
-    format!(
-        "{}, {rate} records/s of {}, acks={}, {}, {:?} after a {:?} warm-up",
-        counted(load.producers, "producer"),
-        ByteSize(load.record_bytes as u64),
-        report::acks_name(load.acks),
-        counted(load.partitions, "partition"),
-        load.duration,
-        load.warm_up,
-    )
-}
+/// Runs the plan at several rates, and returns the run with the highest rate that meets `limit`.
+fn search(runner: &Runner<'_>, mut plan: BenchPlan, limit: Duration) -> anyhow::Result<BenchRun> {
+    // A record that takes longer than the limit has missed it, so there is no need to wait longer.
+    let drain = limit.max(Duration::from_secs(1));
+    let mut search = RateSearch::new(plan.workload.rate.unwrap_or(SEARCH_RATE_DEFAULT));
+    let mut best = None;
+    let mut is_generator_the_limit = false;
 
-/// Runs the workload until its records have completed, the drain timeout has passed, or a signal
-/// arrives.
-///
-/// The threads are not joined, because one may be blocked on a broker that does not respond.
-fn measure(run: &Arc<Run>, interrupt: &Interrupt) -> anyhow::Result<Vec<Measurement>> {
-    let producers = start_threads(run, interrupt).context("cannot start the benchmark")?;
-
-    // Setting the start time releases all threads at once.
-    run.start.get_or_init(Instant::now);
-
-    // `run.window` is the measured time, in nanoseconds since the start of the warm-up.
-    let progress = Progress::steps("bench", run.window.end);
-    let deadline_ns = run.window.end + DRAIN_TIMEOUT.as_nanos() as u64;
-
-    while !interrupt.is_raised() && run.now_ns() < deadline_ns {
-        // Check the producers first, so that the counts below are final if the producers are done.
-        let are_producers_done = producers.iter().all(JoinHandle::is_finished);
-        let (acknowledged, errors) = {
-            let produced = run.produced();
-            (produced.latencies.len(), produced.errors)
-        };
-        let is_consumed = !run.load.consumes || run.consumed().latencies.len() >= acknowledged;
-        if are_producers_done && is_consumed {
-            break;
+    while let Some(rate) = search.next_rate() {
+        plan.workload.rate = Some(rate);
+        let run = runner.run(plan.clone(), drain)?;
+        if run.result.failed > 0 {
+            report::check(&run)?;
         }
 
-        let now_ns = run.now_ns();
-        progress.set_position(now_ns.min(run.window.end));
-        let status = if now_ns < run.window.start {
-            "warming up".to_owned()
-        } else if now_ns >= run.window.end {
-            "waiting for the last records".to_owned()
+        let p99 = run.p99();
+        let is_sustained = plan.workload.is_sustained_in(&run.result);
+        let is_met = is_sustained && p99 <= limit && run.result.completed > 0;
+        let verdict = if is_met {
+            "met"
+        } else if p99 > limit {
+            "missed"
         } else {
-            format!(
-                "{}, {}",
-                counted(acknowledged, "record"),
-                counted(errors, "error")
-            )
+            "not sustained"
         };
-        progress.set_status(&status);
-        sleep(POLL_INTERVAL);
+        notice!("  p99 {p99:.1?} at {rate} records/s: {verdict}");
+
+        search.record(rate, is_met);
+        if is_met {
+            best = Some(run);
+        } else {
+            is_generator_the_limit = run.is_limited_by_generator();
+        }
     }
-    Ok(Measurement::all(run))
+
+    let Some(best) = best else {
+        bail!("no rate meets a p99 of {limit:?}");
+    };
+    let rate = best.plan.workload.rate.unwrap_or_default();
+    notice!("the highest rate with a p99 of at most {limit:?} is {rate} records/s");
+    if is_generator_the_limit {
+        notice!("warning: this client was the limit above that rate, so the broker may do more");
+    }
+    Ok(best)
 }
 
-/// Starts the producers and consumers, and waits until all have connected or a signal arrives.
-/// Returns the producers.
-fn start_threads(run: &Arc<Run>, interrupt: &Interrupt) -> anyhow::Result<Vec<JoinHandle<()>>> {
-    let progress = Progress::waiting("connecting");
-    let mut threads = run.load.producers as usize;
-
-    // Start one consumer for each broker that leads a partition.
-    if run.load.consumes {
-        let leaders = run.leaders()?;
-        for leader in BTreeSet::from_iter(leaders.clone()) {
-            let leaders = leaders.clone();
-            run.spawn(move |run| run.consume(&leaders, leader))?;
-            threads += 1;
-        }
+/// Checks that a file can be written, without changing it or leaving a new one behind.
+fn check_writable(path: &Path) -> anyhow::Result<()> {
+    let existed = path.exists();
+    let opened = std::fs::File::options()
+        .append(true)
+        .create(true)
+        .open(path);
+    opened.with_context(|| format!("cannot write {}", path.display()))?;
+    if !existed {
+        std::fs::remove_file(path)?;
     }
+    Ok(())
+}
 
-    let producers = (0..run.load.producers).map(|index| run.spawn(move |run| run.produce(index)));
-    let producers = producers.collect::<Result<_, _>>()?;
-
-    // Wait until every thread has connected.
-    loop {
-        if let Some(error) = run.take_setup_error() {
-            return Err(error);
-        }
-        let ready = run.ready.load(Ordering::SeqCst);
-        if ready == threads || interrupt.is_raised() {
-            return Ok(producers);
-        }
-        progress.set_status(&format!("{ready} of {threads} clients"));
-        sleep(POLL_INTERVAL);
-    }
+fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
+    std::fs::write(path, bytes).with_context(|| format!("cannot write {}", path.display()))
 }

@@ -1,21 +1,26 @@
 //! Prints the results of `tailwater bench`, and the list of its *profiles*, which are its named
 //! loads.
 //!
-//! When a benchmark ends, [`Measurement::all`] copies the threads' *tallies* (counts and a latency
-//! histogram): one of the producers, and one of the consumers if there are any. [`print()`] prints
-//! a row for each, and [`check`] fails the command if any record failed or did not finish. With a
-//! fixed rate, each record is *due* at a scheduled time, and its latency counts from then.
+//! [`print()`] prints a row for the producers, and one for the consumers if there are any.
+//! [`check`] fails the command if any record failed or did not finish. With a fixed rate, each
+//! record is *due* at a scheduled time, and its latency counts from then.
+
+use std::cmp::Reverse;
 
 use serde_json::{Value, json};
-use tailwater_client::Acks;
+use tailwater_load::histogram::{LatencyHistogram, LogEntry, interval_log};
+use tailwater_load::workload::{PROFILES, Workload};
 use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{counted, notice};
 
-use super::profiles::{Load, PROFILES};
-use super::schedule::records_due;
-use super::tally::Tally;
-use super::workers::Run;
-use crate::output::Output;
+use super::baseline::{Comparison, MetricChange};
+use super::brokers::BrokerRecord;
+use super::runner::BenchRun;
+use crate::output::{Output, Section};
+
+/// The names of the two measures.
+pub(super) const PRODUCE: &str = "produce";
+pub(super) const END_TO_END: &str = "end-to-end";
 
 const PROFILE: Column = Column("profile", "profile name");
 
@@ -50,14 +55,11 @@ const RESULT: [Column; 8] = [
     Column("p99_us", "99th percentile latency, in microseconds"),
     Column("p999_us", "99.9th percentile latency, in microseconds"),
     Column("max_us", "highest latency, in microseconds"),
-    Column(
-        "errors",
-        "records that failed; for end-to-end, fetches that failed",
-    ),
+    Column("errors", "records that failed"),
 ];
 
 /// The fields that only the JSON formats have, besides the load.
-const DETAILS: [Column; 4] = [
+const DETAILS: [Column; 6] = [
     Column("records", "records that the latencies cover"),
     Column(
         "unfinished",
@@ -65,23 +67,41 @@ const DETAILS: [Column; 4] = [
     ),
     Column("warm_up_s", "length of the warm-up, in seconds"),
     Column("duration_s", "measured time, in seconds"),
+    Column(
+        "brokers",
+        "each broker's settings, CPU use and produce stages, as far as it reports them",
+    ),
+    Column("baseline", "with --baseline, the change of each metric"),
 ];
 
-pub(super) fn acks_name(acks: Acks) -> &'static str {
-    match acks {
-        Acks::All => "all",
-        Acks::Leader => "1",
-        Acks::None => "0",
-    }
-}
+const BROKER: [Column; 4] = [
+    Column("broker", "broker ID"),
+    Column("cpus", "CPU time divided by elapsed time"),
+    Column("cpu_us_per_record", "CPU time per record, in microseconds"),
+    Column("p99_stages", "longest stages of a produce request at p99"),
+];
+/// The number of stages in the table of brokers.
+const STAGES_SHOWN: usize = 3;
 
-fn load_values(load: &Load) -> Row {
+const CHANGE: [Column; 6] = [
+    Column("measure", "produce or end-to-end"),
+    Column("metric", "name of the result"),
+    Column("baseline", "value in the baseline"),
+    Column("now", "value in this run"),
+    Column(
+        "change",
+        "change of the median tenth of the run, with its 95% confidence interval",
+    ),
+    Column("verdict", "better, worse, within noise or too few records"),
+];
+
+fn load_values(workload: &Workload) -> Row {
     vec![
-        json!(load.producers),
-        json!(load.rate),
-        json!(load.record_bytes),
-        json!(acks_name(load.acks)),
-        json!(load.partitions),
+        json!(workload.producers),
+        json!(workload.rate),
+        json!(workload.size),
+        json!(workload.acks_name()),
+        json!(workload.partitions),
     ]
 }
 
@@ -90,7 +110,7 @@ pub(super) fn print_profiles(output: &Output) -> anyhow::Result<()> {
     let rows = PROFILES.iter().map(|profile| {
         [
             vec![json!(profile.name)],
-            load_values(&profile.load),
+            load_values(&profile.workload()),
             vec![json!(profile.purpose)],
         ]
         .concat()
@@ -101,127 +121,221 @@ pub(super) fn print_profiles(output: &Output) -> anyhow::Result<()> {
     )
 }
 
-/// The final results of the producers, or of the consumers.
-pub(super) struct Measurement {
+/// The results of the producers, or of the consumers.
+struct Measurement<'a> {
     name: &'static str,
-    tally: Tally,
+    latencies: &'a LatencyHistogram,
+    /// The records that completed in the measured time, whenever they were due.
+    completed_in_window: u64,
+    /// The records that were due in the measured time, by their outcome.
+    completed: u64,
+    failed: u64,
     unfinished: u64,
 }
 
-impl Measurement {
-    /// Returns the results so far.
-    pub(super) fn all(run: &Run) -> Vec<Self> {
-        let produced = run.produced().clone();
-        let acknowledged = produced.latencies.len();
-
-        // With a rate, records that were due but never sent also count as unfinished.
-        let due = run
-            .load
-            .rate
-            .map_or(produced.sent, |rate| records_due(rate, &run.window));
+impl<'a> Measurement<'a> {
+    fn all(run: &'a BenchRun) -> Vec<Self> {
+        let result = &run.result;
         let mut all = vec![Self {
-            name: "produce",
-            unfinished: due.saturating_sub(acknowledged + produced.errors),
-            tally: produced,
+            name: PRODUCE,
+            latencies: &result.latency,
+            completed_in_window: result.records,
+            completed: result.completed,
+            failed: result.failed,
+            unfinished: result.unfinished,
         }];
 
-        if run.load.consumes {
-            let consumed = run.consumed().clone();
+        if run.plan.workload.consumers > 0 {
             all.push(Self {
-                name: "end-to-end",
-                unfinished: acknowledged.saturating_sub(consumed.latencies.len()),
-                tally: consumed,
+                name: END_TO_END,
+                latencies: &result.consume,
+                completed_in_window: result.consumed,
+                completed: result.consume.len() - result.unread,
+                failed: 0,
+                unfinished: result.unread,
             });
         }
         all
     }
 
     /// Returns the values of [`RESULT`].
-    fn result(&self, load: &Load) -> Row {
-        let latencies = &self.tally.latencies;
+    fn result(&self, run: &BenchRun) -> Row {
         let micros = |quantile| {
-            if latencies.is_empty() {
+            if self.latencies.is_empty() {
                 Value::Null
             } else {
-                json!(latencies.value_at_quantile(quantile) / 1_000)
+                json!(self.latencies.ns(quantile) / 1_000)
             }
         };
 
-        let rate = self.tally.completed_in_window as f64 / load.duration.as_secs_f64();
-        let mib_per_s = rate * load.record_bytes as f64 / f64::from(1 << 20);
+        let rate = self.completed_in_window as f64 / run.plan.timing.duration.as_secs_f64();
+        let mib_per_s = rate * run.plan.workload.size as f64 / f64::from(1 << 20);
         vec![
             json!(self.name),
             json!(rate.round() as u64),
-            json!((mib_per_s * 100.0).round() / 100.0),
+            json!(hundredths(mib_per_s)),
             micros(0.5),
             micros(0.99),
             micros(0.999),
             micros(1.0),
-            json!(self.tally.errors),
+            json!(self.failed),
         ]
     }
 }
 
-/// Prints one row per measurement.
+fn hundredths(value: f64) -> f64 {
+    (value * 100.0).round() / 100.0
+}
+
+fn json_columns() -> Vec<Column> {
+    [&[PROFILE][..], &RESULT, &DETAILS, &LOAD].concat()
+}
+
+/// Describes the fields of the JSON formats.
+pub(super) fn print_help(output: &Output) -> anyhow::Result<()> {
+    output.print(&json_columns(), Vec::new())
+}
+
+/// Prints one row per measurement, what the brokers did, and the comparison with a baseline.
 pub(super) fn print(
     output: &Output,
-    profile: &str,
-    load: &Load,
-    measurements: &[Measurement],
+    run: &BenchRun,
+    comparison: Option<&Comparison>,
 ) -> anyhow::Result<()> {
-    if !output.is_non_default() {
+    let measurements = Measurement::all(run);
+    let changes = comparison.map_or(&[][..], |comparison| &comparison.metrics);
+
+    if output.is_non_default() {
         let rows = measurements
             .iter()
-            .map(|measurement| measurement.result(load));
-        return output.print(&RESULT, rows.collect());
+            .map(|measurement| json_row(run, measurement, changes));
+        output.print(&json_columns(), rows.collect())?;
+    } else {
+        let rows = measurements
+            .iter()
+            .map(|measurement| measurement.result(run));
+        let brokers = Section {
+            name: "brokers",
+            columns: &BROKER,
+            rows: run.brokers.iter().filter_map(broker_row).collect(),
+        };
+        let baseline = Section {
+            name: "baseline",
+            columns: &CHANGE,
+            rows: changes.iter().map(change_row).collect(),
+        };
+        output.print_sections(&RESULT, rows.collect(), [brokers, baseline], |_| None)?;
     }
 
-    // The JSON formats also have the details and the parameters of the load.
-    let rows = measurements.iter().map(|measurement| {
-        let details = vec![
-            json!(measurement.tally.latencies.len()),
-            json!(measurement.unfinished),
-            json!(load.warm_up.as_secs_f64()),
-            json!(load.duration.as_secs_f64()),
-        ];
-        [
-            vec![json!(profile)],
-            measurement.result(load),
-            details,
-            load_values(load),
-        ]
-        .concat()
-    });
-    output.print(
-        &[&[PROFILE][..], &RESULT, &DETAILS, &LOAD].concat(),
-        rows.collect(),
-    )
+    for setting in comparison
+        .iter()
+        .flat_map(|comparison| &comparison.settings)
+    {
+        notice!("changed since the baseline: {setting}");
+    }
+    if run.is_limited_by_generator() {
+        notice!(
+            "warning: this client was short of CPU time, so the results understate the broker; run \
+             it on a host with idle CPUs"
+        );
+    }
+    Ok(())
 }
 
-/// Prints the errors, and fails if the latencies do not cover every record.
-pub(super) fn check(measurements: &[Measurement]) -> anyhow::Result<()> {
-    for Measurement {
-        name,
-        tally,
-        unfinished,
-    } in measurements
-    {
-        for (message, count) in &tally.messages {
-            notice!("{name}: {}: {message}", counted(count, "error"));
+/// Returns the values of [`json_columns`].
+fn json_row(run: &BenchRun, measurement: &Measurement<'_>, changes: &[MetricChange]) -> Row {
+    let own_changes = changes
+        .iter()
+        .filter(|change| change.measure == measurement.name);
+    let own_changes = own_changes.map(|change| {
+        let names = CHANGE.iter().map(|Column(name, _)| *name);
+        Value::from_iter(names.zip(change_row(change)))
+    });
+
+    let details = vec![
+        json!(measurement.completed),
+        json!(measurement.unfinished),
+        json!(run.plan.timing.warm_up.as_secs_f64()),
+        json!(run.plan.timing.duration.as_secs_f64()),
+        json!(run.brokers),
+        own_changes.collect(),
+    ];
+    [
+        vec![json!(run.plan.profile)],
+        measurement.result(run),
+        details,
+        load_values(&run.plan.workload),
+    ]
+    .concat()
+}
+
+/// Returns the values of [`BROKER`], if the broker has reported its CPU use.
+fn broker_row(broker: &BrokerRecord) -> Option<Row> {
+    let mut stages = Vec::from_iter(&broker.p99_stages_us);
+    stages.sort_by_key(|(_, micros)| Reverse(**micros));
+    let longest = stages.iter().take(STAGES_SHOWN);
+    let longest = Vec::from_iter(longest.map(|(name, micros)| format!("{name} {micros} us")));
+    Some(vec![
+        json!(broker.id),
+        json!(hundredths(broker.cpus?)),
+        json!(hundredths(broker.cpu_us_per_record?)),
+        json!(longest.join(", ")),
+    ])
+}
+
+/// Returns the values of [`CHANGE`].
+fn change_row(change: &MetricChange) -> Row {
+    vec![
+        json!(change.measure),
+        json!(change.name),
+        json!(change.baseline as u64),
+        json!(change.now as u64),
+        json!(change.ratio.map(|ratio| ratio.percentages())),
+        json!(change.verdict.name()),
+    ]
+}
+
+/// Encodes the latencies as an HdrHistogram interval log. Produce latency is the untagged series.
+pub(super) fn hdr_log(run: &BenchRun) -> anyhow::Result<Vec<u8>> {
+    let length = run.plan.timing.duration / run.result.intervals.len() as u32;
+    let mut entries = Vec::new();
+    for (index, interval) in (0..).zip(&run.result.intervals) {
+        let entry = |tag, latencies| LogEntry {
+            tag,
+            offset: length * index,
+            length,
+            latencies,
+        };
+        entries.push(entry(None, &interval.latency));
+        if run.plan.workload.consumers > 0 {
+            entries.push(entry(Some(END_TO_END), &interval.consume));
         }
-        if *unfinished > 0 {
+    }
+    interval_log(run.began, &entries)
+}
+
+/// Prints the errors, and fails if any record failed or did not finish.
+pub(super) fn check(run: &BenchRun) -> anyhow::Result<()> {
+    for (message, count) in &run.result.errors {
+        notice!("{}: {message}", counted(count, "error"));
+    }
+    for measurement in Measurement::all(run) {
+        if measurement.unfinished > 0 {
             notice!(
-                "{name}: {} did not finish; the broker stopped responding, or --rate is too high",
-                counted(unfinished, "record")
+                "{}: {} did not finish; the broker stopped responding, or --rate is too high",
+                measurement.name,
+                counted(measurement.unfinished, "record")
             );
         }
     }
 
-    let is_complete =
-        |measurement: &Measurement| measurement.tally.errors == 0 && measurement.unfinished == 0;
     anyhow::ensure!(
-        measurements.iter().all(is_complete),
-        "the benchmark is incomplete: its latencies omit the records that failed or did not finish"
+        run.result.is_complete(),
+        "the benchmark is incomplete: its latencies omit the records that failed, and are too low \
+         for those that did not finish"
     );
+    if !run.result.errors.is_empty() {
+        notice!("the retries after these errors count as latency");
+    }
     Ok(())
 }

@@ -1,54 +1,94 @@
-//! `tailwater tune`: measures the disk and the network, and prints the settings that suit them as
-//! TOML, with reasons.
+//! `tailwater tune`: finds the settings that suit this host and a workload, by experiment.
 //!
-//! [`Tune::run`] collects the measurements in a [`TuneReport`], which recommends these settings:
-//!
-//! - `disk-iops` and `disk-bandwidth`, if the disk shows a provisioned limit, as a cloud volume
-//!   does.
-//! - `shards`, the number of broker threads.
-//! - `log-shards`, if the WAL's disk has too few IOPS for a write-ahead log (WAL) on every shard.
-//! - `poll`, which says whether an idle shard sleeps or busy-polls. It depends on the time that an
-//!   acknowledgement takes: a durable write and a round trip to another node.
-//!
-//! [`host`] adds the kernel settings, which do not depend on the measurements.
+//! [`Tune::run`] first measures the [`disk`], which may show provisioned limits. It then runs a
+//! [`sweep`] of each setting, in which the [`lab`] tries the workload on [`scratch`] brokers and
+//! [`verdict`] judges the results. The workload may come from a running cluster ([`like`]). The
+//! [`report`] has the outcome, and [`host`] adds the kernel settings, which are not measured.
 
 mod disk;
 mod host;
+mod lab;
+mod like;
+mod report;
+mod scratch;
+mod sweep;
+mod verdict;
 
 use std::collections::BTreeSet;
 use std::fs::TryLockError;
 use std::net::ToSocketAddrs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{anyhow, bail};
-use clap::Args;
-use serde_json::{Value, json};
+use anyhow::{anyhow, bail, ensure};
+use clap::{Args, value_parser};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
+use tailwater_load::workload::{Profile, Workload, WorkloadArgs};
 use tailwater_server::ServerConfig;
-use tailwater_settings::CommandLine;
-use tailwater_shards::{IoResource, shards_for_iops};
-use tailwater_terminal::{counted, notice};
+use tailwater_settings::client::Target;
+use tailwater_settings::{CommandLine, ValueError, duration};
+use tailwater_terminal::{Progress, counted, notice};
 
-use crate::boot;
 use crate::doctor::nearest_existing_dir;
 use crate::doctor::system::System;
 use crate::report_format::{ReportFormat, print_line, print_output};
+use crate::{boot, machine};
 use disk::DiskSpeed;
-
-/// Busy-polling is recommended if an acknowledgement takes less than this. A sleeping shard needs
-/// 25 µs to wake up, which is not noticeable in a slower acknowledgement.
-const POLLING_PAYS_BELOW: Duration = Duration::from_micros(250);
+use lab::{HostLab, LabSetup};
+pub use like::ProducerCounter;
+use report::{FILE_HEADER, RoundTrip, TuneReport};
+use scratch::SPEED_KEYS;
+use sweep::{Findings, Lab as _, Sweep, TrialError};
+use verdict::{BrokerFlags, Experiment, TuneGoal};
 
 /// The number of round trips to each voter, of which the median is reported.
 const ROUND_TRIPS: usize = 9;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const DISK_SECONDS_DEFAULT: u64 = 20;
+const REPORT_DEFAULT: &str = "tailwater-tune.html";
+/// The broker's CPU use from which it would spread a topic over more shards after some seconds.
+const SPREAD_FROM_CPUS: f64 = 0.7;
 
 #[derive(Debug, Args)]
 pub(crate) struct Tune {
+    /// Result to optimize. The default LOAD is `many-producers`, or `throughput` for that goal
+    #[arg(long, value_enum, default_value = "p99")]
+    goal: TuneGoal,
+    /// Time for all measurements, such as 90s or 20m. 0s measures only the disk and the network
+    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_budget)]
+    budget: Duration,
+    /// Write the configuration file here instead of to standard output
+    #[arg(short, long, value_name = "FILE")]
+    out: Option<PathBuf>,
+    /// Write the HTML report here [default: --out with the extension .html, or tailwater-tune.html]
+    #[arg(long, value_name = "FILE")]
+    report: Option<PathBuf>,
+    /// Try these values of a setting instead of the usual sweeps, as in wal-max-in-flight=1,4.
+    /// Repeatable
+    #[arg(long, value_name = "KEY=VALUE,...", value_parser = parse_sweep)]
+    sweep: Vec<Sweep>,
+    /// Take the load from the current traffic of this cluster: its rate, batch sizes, partitions,
+    /// connections and compression
+    #[arg(long, value_name = "HOST:PORT,...", conflicts_with = "load")]
+    like: Option<String>,
+    /// Client properties file for --like
+    #[arg(short = 'F', long, value_name = "FILE", requires = "like")]
+    command_config: Option<PathBuf>,
+    /// Kafka client property for --like
+    #[arg(short = 'X', long, value_name = "KEY=VALUE", requires = "like")]
+    command_property: Vec<String>,
+    #[command(flatten)]
+    workload: WorkloadArgs,
+    /// Directory for the scratch brokers' files, on the volume of the data directory. Repeat it for
+    /// a WAL on another volume [default: the data directory if it is empty, or else its parent]
+    #[arg(long, value_name = "DIR")]
+    scratch_dir: Vec<PathBuf>,
     /// Seconds to measure each disk for. On a volume with burst credit, measure long enough to use
-    /// the credit up
-    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=86_400))]
-    seconds: u64,
+    /// the credit up [default: 20, or a tenth of a smaller budget]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..=86_400))]
+    seconds: Option<u64>,
     /// Also apply the host settings until the next reboot, after saving the current ones to this
     /// new file. Needs root
     #[arg(long, value_name = "FILE")]
@@ -60,175 +100,302 @@ pub(crate) struct Tune {
     format: ReportFormat,
 }
 
-/// The measurements, from which the settings follow.
-struct TuneReport<'a> {
-    data: DiskSpeed,
-    wal: DiskSpeed,
-    /// The round trip to each other voter.
-    round_trips: Vec<RoundTrip>,
-    /// The number of CPUs that the shards use with the current settings.
-    cpu_count: usize,
-    host_changes: &'a [host::Change],
+fn parse_budget(text: &str) -> Result<Duration, ValueError> {
+    duration(text, Duration::ZERO, Duration::from_hours(24))
 }
 
-/// The measured round trip time to another voter's host.
-struct RoundTrip {
-    node_id: i32,
-    time: std::io::Result<Duration>,
-}
-
-/// A recommended value of a setting.
-struct Recommendation<T> {
-    value: T,
-    /// The explanation for the user, in full sentences.
-    reason: String,
-}
-
-impl TuneReport<'_> {
-    fn slowest_round_trip(&self) -> Duration {
-        let times = self
-            .round_trips
-            .iter()
-            .flat_map(|round_trip| &round_trip.time);
-        times.max().copied().unwrap_or_default()
-    }
-
-    fn shards(&self) -> Recommendation<usize> {
-        let reason = format!(
-            "One shard per CPU serves connections. This assumes that the broker uses {}; to plan \
-             for another number, run tune again with --shards or --cpus.",
-            counted(self.cpu_count, "CPU")
-        );
-        Recommendation {
-            value: self.cpu_count,
-            reason,
-        }
-    }
-
-    fn log_shards(&self) -> Option<Recommendation<usize>> {
-        recommend_log_shards(&self.wal, self.cpu_count)
-    }
-
-    fn poll(&self) -> Recommendation<&'static str> {
-        recommend_poll(self.wal.durable_write, self.slowest_round_trip())
-    }
-
-    fn print_toml(&self) {
-        print_line!("{}", limits(&self.data));
-
-        let shards = self.shards();
-        print_line!("# {}\nshards = {}\n", shards.reason, shards.value);
-        if let Some(Recommendation { value, reason }) = self.log_shards() {
-            print_line!("# {reason}\nlog-shards = {value}\n");
-        }
-
-        for RoundTrip { node_id, time } in &self.round_trips {
-            match time {
-                Ok(time) => {
-                    print_line!("# A round trip to the host of node {node_id} takes {time:.1?}.")
-                }
-                Err(error) => print_line!("# Node {node_id} is unreachable: {error}."),
-            }
-        }
-        let poll = self.poll();
-        print_line!("# {}\npoll = \"{}\"\n", poll.reason, poll.value);
-
-        print_output(&host::describe(self.host_changes));
-    }
-
-    fn to_json(&self) -> Value {
-        let disk = |disk: &DiskSpeed| {
-            json!({
-                "write_iops": disk.writes.operations,
-                "write_bytes_per_s": disk.writes.bytes,
-                "read_iops": disk.reads.operations,
-                "read_bytes_per_s": disk.reads.bytes,
-                "durable_write_us": disk.durable_write.as_micros(),
-            })
-        };
-        let voters = self
-            .round_trips
-            .iter()
-            .map(|RoundTrip { node_id, time }| match time {
-                Ok(time) => json!({"node": node_id, "round_trip_us": time.as_micros()}),
-                Err(error) => json!({"node": node_id, "error": error.to_string()}),
-            });
-
-        json!({
-            "settings": {
-                "disk-iops": self.data.limit(IoResource::Operations),
-                "disk-bandwidth": self.data.limit(IoResource::Bytes),
-                "shards": self.shards().value,
-                "log-shards": self.log_shards().map(|log_shards| log_shards.value),
-                "poll": self.poll().value,
-            },
-            "data_disk": disk(&self.data),
-            "wal_disk": disk(&self.wal),
-            "voters": Vec::from_iter(voters),
-            "host_changes": Vec::from_iter(self.host_changes.iter().map(host::Change::to_json)),
-        })
+fn parse_sweep(text: &str) -> anyhow::Result<Sweep> {
+    match text.split_once('=') {
+        Some((key, values)) if SPEED_KEYS.contains(&key) => Ok(Sweep::of(key, values.split(','))),
+        _ => bail!(
+            "expected KEY=VALUE,... with one of: {}",
+            SPEED_KEYS.join(", ")
+        ),
     }
 }
 
 impl Tune {
     /// Runs the command.
-    pub(crate) fn run(&self, line: &CommandLine) -> anyhow::Result<()> {
+    pub(crate) fn run(
+        &self,
+        line: &CommandLine,
+        count_producers: Option<ProducerCounter>,
+    ) -> anyhow::Result<()> {
         let system = System::this();
         if let Some(saved) = &self.revert_host {
-            notice!(
-                "restored {}",
-                counted(host::revert(&system, saved)?, "host setting")
-            );
+            let count = host::revert(&system, saved)?;
+            notice!("restored {}", counted(count, "host setting"));
             return Ok(());
         }
 
+        // Find every mistake in the arguments before measuring.
+        let deadline = Instant::now() + self.budget;
         let settings = boot::settings(line)?;
         let config = boot::server_config(&settings)?;
-        if is_in_use(&config.data_dir) {
-            bail!(
-                "a broker is using {}; stop it first, because the measurement saturates its disk",
-                config.data_dir.display()
-            );
+        ensure!(
+            !is_in_use(&config.data_dir),
+            "a broker is using {}; stop it first, because the measurement saturates its disk",
+            config.data_dir.display()
+        );
+        let swept = BTreeSet::from_iter(self.sweep.iter().map(|sweep| &sweep.name));
+        ensure!(
+            swept.len() == self.sweep.len(),
+            "give all values of a key in one --sweep"
+        );
+        self.check_outputs()?;
+        let workload = self.workload(count_producers)?;
+        let locate = |dir: &Path| self.scratch_location(dir);
+        let data_location = locate(&config.data_dir)?;
+        let wal_location = config.wal_dir.as_deref().map(locate).transpose()?;
+
+        let data = self.measure_disk(&data_location)?;
+        let wal = wal_location
+            .as_deref()
+            .map_or(Ok(data), |dir| self.measure_disk(dir))?;
+        let round_trips = round_trips(&config);
+
+        let mut given = scratch::given(&settings, &SPEED_KEYS);
+        let mut flags = report::limit_flags(&data);
+        flags.extend(given.clone());
+        if swept.iter().any(|name| *name == "wal-size") {
+            // Compare with the real default instead of a scratch broker's small WAL.
+            flags.insert("wal-size".to_owned(), config.wal_bytes.to_string());
         }
 
-        let measure = |dir| {
-            let dir = nearest_existing_dir(dir);
-            notice!(
-                "saturating the disk of {} for {} s",
-                dir.display(),
-                self.seconds
-            );
-            DiskSpeed::measure(&dir, Duration::from_secs(self.seconds))
-                .map_err(|error| anyhow!("cannot measure the disk of {}: {error}", dir.display()))
+        let signal = Arc::new(AtomicUsize::new(0));
+        let setup = LabSetup {
+            data_location,
+            wal_location,
+            flags,
+            disk_reserve_bytes: config.disk_reserve_bytes,
+            deadline,
+            signal: Arc::clone(&signal),
         };
-        let data = measure(&config.data_dir)?;
-        let wal = match config.wal_dir.as_deref() {
-            Some(wal_dir) => measure(wal_dir)?,
-            None => data,
-        };
+        let findings = self.experiment(setup, &workload, config.cpus.len())?;
 
-        let changes = host::plan(&system, &config.cpus);
+        // The host settings are for the CPUs of the shards that remain.
+        let shards = findings
+            .chosen
+            .get("shards")
+            .and_then(|count| count.parse().ok());
+        let cpus = config
+            .cpus
+            .iter()
+            .copied()
+            .take(shards.unwrap_or(usize::MAX));
+        let cpus = Vec::from_iter(BTreeSet::from_iter(cpus));
+        given.extend(scratch::given(&settings, &["data-dir", "wal-dir"]));
         let report = TuneReport {
+            goal: self.goal,
+            workload,
+            given,
             data,
             wal,
-            round_trips: round_trips(&config),
-            cpu_count: BTreeSet::from_iter(&config.cpus).len(),
-            host_changes: &changes,
+            round_trips,
+            findings,
+            host_changes: host::plan(&system, &cpus),
         };
-        if self.format.is_json() {
-            print_line!("{:#}", report.to_json())
-        } else {
-            report.print_toml()
+
+        // After a signal, show what is known but replace no file.
+        let signal = signal.load(Ordering::SeqCst) as i32;
+        if signal != 0 {
+            print_lines_as_notices(&report.to_text());
+            signal_hook::low_level::emulate_default_handler(signal)?;
+        }
+        self.write_outputs(&report)?;
+        self.check_complete(&report.findings)?;
+        self.finish_host(&system, &report.host_changes, config.is_pinned)
+    }
+
+    fn report_path(&self) -> PathBuf {
+        let beside_out = self.out.as_ref().map(|out| out.with_extension("html"));
+        self.report
+            .clone()
+            .or(beside_out)
+            .unwrap_or(REPORT_DEFAULT.into())
+    }
+
+    /// Fails if an output file has no directory, or would replace a file of the user's own.
+    fn check_outputs(&self) -> anyhow::Result<()> {
+        let report = self.report_path();
+        ensure!(
+            self.out.as_ref() != Some(&report),
+            "--out and --report are the same file"
+        );
+        let report = (!self.budget.is_zero()).then_some(&report);
+        for path in self.out.iter().chain(report) {
+            let dir = std::path::absolute(path)?.with_file_name("");
+            rustix::fs::access(&dir, rustix::fs::Access::WRITE_OK)
+                .map_err(|error| anyhow!("cannot write {}: {error}", path.display()))?;
         }
 
-        if !config.is_pinned && !changes.is_empty() {
+        if let Some(out) = self.out.as_ref().filter(|out| out.is_file()) {
+            let text = std::fs::read(out)?;
+            ensure!(
+                text.is_empty() || text.starts_with(FILE_HEADER.as_bytes()),
+                "{} exists and was not written by tune; choose another --out",
+                out.display()
+            );
+        }
+        Ok(())
+    }
+
+    fn workload(&self, count_producers: Option<ProducerCounter>) -> anyhow::Result<Workload> {
+        let is_throughput = self.goal == TuneGoal::Throughput;
+        let default = if is_throughput {
+            "throughput"
+        } else {
+            "many-producers"
+        };
+        let mut base = Profile::named(self.workload.load.as_deref().unwrap_or(default)).workload();
+
+        if let Some(servers) = &self.like {
+            let file = self.command_config.as_deref();
+            let target = Target::named(servers, file, &self.command_property);
+            base = like::observe(&target, count_producers, base)?;
+        }
+        if is_throughput {
+            // Without a rate every batch is full, so limit it to the size that the cluster has.
+            if self.like.is_some() {
+                base.batch_size = base.burst_bytes();
+            }
+            base.rate = None;
+        }
+
+        let workload = self.workload.apply(base)?;
+        ensure!(
+            !is_throughput || workload.rate.is_none(),
+            "--goal throughput sends as fast as it can; remove --rate, or choose another goal"
+        );
+        ensure!(
+            self.goal != TuneGoal::P99 || workload.rate.is_some(),
+            "--goal p99 needs a fixed --rate, because a saturated broker's latency is only queueing"
+        );
+        Ok(workload)
+    }
+
+    fn scratch_location(&self, dir: &Path) -> anyhow::Result<PathBuf> {
+        // The measurement of the disk alone uses only an unnamed file.
+        if self.budget.is_zero() {
+            return Ok(nearest_existing_dir(dir));
+        }
+        let location = scratch::location(dir, &self.scratch_dir)?;
+        scratch::warn_of_leftovers(&location);
+        Ok(location)
+    }
+
+    fn measure_disk(&self, dir: &Path) -> anyhow::Result<DiskSpeed> {
+        let mut default = DISK_SECONDS_DEFAULT;
+        if !self.budget.is_zero() {
+            default = (self.budget.as_secs() / 10).clamp(1, default);
+        }
+        let seconds = self.seconds.unwrap_or(default);
+
+        notice!("saturating the disk of {} for {seconds} s", dir.display());
+        let _progress = Progress::waiting("measuring the disk");
+        DiskSpeed::measure(dir, Duration::from_secs(seconds))
+            .map_err(|error| anyhow!("cannot measure the disk of {}: {error}", dir.display()))
+    }
+
+    /// Runs the sweeps for a broker that has `shards` shards by default.
+    fn experiment(
+        &self,
+        setup: LabSetup,
+        workload: &Workload,
+        shards: usize,
+    ) -> anyhow::Result<Findings> {
+        if self.budget.is_zero() {
+            return Ok(Findings::default());
+        }
+        let mut sweeps = self.sweep.clone();
+        if sweeps.is_empty() {
+            sweeps = Sweep::standard(&setup.flags, shards);
+        }
+
+        // From here on there are files and processes to clean up after a signal.
+        for number in [SIGINT, SIGTERM, SIGHUP, SIGQUIT] {
+            signal_hook::flag::register_usize(number, Arc::clone(&setup.signal), number as usize)?;
+        }
+        notice!("experimenting with {workload}");
+        let mut lab = HostLab::new(setup, workload.clone())?;
+
+        // Two first trials show whether the workload runs at all, and how long a trial takes once
+        // its directory exists. A trial is too short for the broker to spread a busy topic over its
+        // shards, so do that for it.
+        let mut pilot = || lab.trial(&BrokerFlags::new(), sweep::timing_of(sweep::LOAD_TIME_MIN));
+        let needs_shards = match pilot().and_then(|_| pilot()) {
+            Ok(trial) => trial.cpus >= SPREAD_FROM_CPUS || workload.rate.is_none(),
+            Err(TrialError::Failed(reason)) => bail!("cannot run the workload: {reason}"),
+            Err(TrialError::Stopped(reason)) => {
+                return Ok(sweep::run(&mut lab, self.goal, &sweeps, Some(reason)));
+            }
+        };
+        if needs_shards {
+            let width = lab.workload.topic_config.entry("shard.width".to_owned());
+            width.or_insert_with(|| shards.to_string());
+        }
+        Ok(sweep::run(&mut lab, self.goal, &sweeps, None))
+    }
+
+    fn write_outputs(&self, report: &TuneReport) -> anyhow::Result<()> {
+        // Standard output has the configuration file, unless that goes elsewhere.
+        if self.format.is_json() {
+            print_line!("{:#}", report.to_json());
+        } else if self.out.is_some() {
+            print_output(&report.to_text());
+        } else {
+            print_lines_as_notices(&report.to_text());
+            print_output(&report.to_toml());
+        }
+
+        let write = |path: &Path, text: String| {
+            std::fs::write(path, text)
+                .map_err(|error| anyhow!("cannot write {}: {error}", path.display()))?;
+            notice!("wrote {}", path.display());
+            anyhow::Ok(())
+        };
+
+        // An incomplete run must not replace the result of an earlier one.
+        if let Some(out) = &self.out
+            && self.check_complete(&report.findings).is_ok()
+        {
+            write(out, report.to_toml())?;
+        }
+        if !report.findings.experiments.is_empty() {
+            write(&self.report_path(), report.to_html(&machine::host_name()))?;
+        }
+        Ok(())
+    }
+
+    /// Fails if the experiments were stopped or have compared nothing.
+    fn check_complete(&self, findings: &Findings) -> anyhow::Result<()> {
+        if let Some(reason) = &findings.stopped {
+            bail!("the experiments ended early: {reason}");
+        }
+        let experiments = &findings.experiments;
+        ensure!(
+            experiments.is_empty() || experiments.iter().any(Experiment::is_measured),
+            "no setting could be measured in {:?}; the verdicts say why",
+            self.budget
+        );
+        Ok(())
+    }
+
+    /// Applies the host settings if that is asked for.
+    fn finish_host(
+        &self,
+        system: &System,
+        changes: &[host::Change],
+        is_pinned: bool,
+    ) -> anyhow::Result<()> {
+        if !is_pinned && !changes.is_empty() {
             notice!(
                 "warning: the host settings are meant for pinned shards; remove --no-cpu-pinning \
                  to benefit from them"
             );
         }
         if let Some(saved) = &self.apply_host {
-            host::apply(&system, &changes, saved)?;
+            host::apply(system, changes, saved)?;
             notice!(
                 "applied {}; undo with `tailwater tune --revert-host {}`",
                 counted(changes.len(), "host setting"),
@@ -236,6 +403,12 @@ impl Tune {
             );
         }
         Ok(())
+    }
+}
+
+fn print_lines_as_notices(text: &str) {
+    for line in text.lines() {
+        notice!("{line}");
     }
 }
 
@@ -278,114 +451,4 @@ fn round_trip(address: &str) -> std::io::Result<Duration> {
 
     times.sort_unstable();
     Ok(times[ROUND_TRIPS / 2])
-}
-
-/// Formats the disk's measured rates as TOML, with a setting for each provisioned limit.
-fn limits(disk: &DiskSpeed) -> String {
-    IoResource::ALL
-        .map(|resource| describe_limit(disk, resource))
-        .concat()
-}
-
-fn describe_limit(disk: &DiskSpeed, resource: IoResource) -> String {
-    let (unit, divisor) = match resource {
-        IoResource::Operations => ("IOPS", 1),
-        IoResource::Bytes => ("MiB/s", 1 << 20),
-    };
-    let measured = format!(
-        "# The disk writes at {} and reads at {} {unit}",
-        disk.writes[resource] / divisor,
-        disk.reads[resource] / divisor
-    );
-
-    let Some(limit) = disk.limit(resource) else {
-        return format!(
-            "{measured}. This does not indicate a provisioned limit, so no setting is needed: the \
-             broker estimates the speed itself.\n"
-        );
-    };
-    let setting = match resource {
-        IoResource::Operations => format!("disk-iops = {limit}"),
-        IoResource::Bytes => format!("disk-bandwidth = \"{}MiB\"", limit / divisor),
-    };
-    format!("{measured}, which indicates a provisioned limit.\n{setting}\n")
-}
-
-/// Recommends a number of log shards, if the WAL's disk cannot serve a WAL on each of `shards`.
-fn recommend_log_shards(wal: &DiskSpeed, shards: usize) -> Option<Recommendation<usize>> {
-    let iops = wal.writes.operations;
-    let value = shards_for_iops(iops);
-    if value >= shards {
-        return None;
-    }
-
-    let reason =
-        format!("The disk's {iops} IOPS are too few for a WAL on each of the {shards} shards.");
-    Some(Recommendation { value, reason })
-}
-
-/// Recommends a poll mode for acknowledgements that wait for a durable write and a round trip.
-fn recommend_poll(durable_write: Duration, round_trip: Duration) -> Recommendation<&'static str> {
-    let (value, verdict) = if durable_write + round_trip < POLLING_PAYS_BELOW {
-        ("adaptive", "are noticeable")
-    } else {
-        ("park", "are not worth its CPU time")
-    };
-    let reason = format!(
-        "A durable write takes {durable_write:.1?}. The 25µs that busy-polling saves {verdict}."
-    );
-    Recommendation { value, reason }
-}
-
-#[cfg(test)]
-mod tests {
-    use tailwater_shards::PerResource;
-
-    use super::*;
-
-    fn disk(writes: (u64, u64), reads: (u64, u64), durable_write_us: u64) -> DiskSpeed {
-        let rates = |(operations, mib): (u64, u64)| PerResource {
-            operations,
-            bytes: mib << 20,
-        };
-        DiskSpeed {
-            writes: rates(writes),
-            reads: rates(reads),
-            durable_write: Duration::from_micros(durable_write_us),
-        }
-    }
-
-    #[test]
-    fn cloud_volume_gets_limits_and_few_log_shards() {
-        let volume = disk((3_000, 125), (3_010, 126), 800);
-        let text = limits(&volume);
-        assert!(
-            text.contains("\ndisk-iops = 3000\n")
-                && text.contains("\ndisk-bandwidth = \"125MiB\"\n"),
-            "{text}"
-        );
-        assert_eq!(
-            [2, 16].map(|shards| Some(recommend_log_shards(&volume, shards)?.value)),
-            [None, Some(4)]
-        );
-        assert_eq!(
-            recommend_poll(volume.durable_write, Duration::ZERO).value,
-            "park"
-        );
-    }
-
-    #[test]
-    fn local_ssd_gets_no_limits_and_polls_unless_followers_are_distant() {
-        let ssd = disk((130_000, 600), (270_000, 1_200), 40);
-        assert!(limits(&ssd).lines().all(|line| line.starts_with('#')));
-        assert!(recommend_log_shards(&ssd, 16).is_none());
-        assert_eq!(
-            recommend_poll(ssd.durable_write, Duration::ZERO).value,
-            "adaptive"
-        );
-        assert_eq!(
-            recommend_poll(ssd.durable_write, Duration::from_millis(1)).value,
-            "park"
-        );
-    }
 }

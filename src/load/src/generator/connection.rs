@@ -8,9 +8,9 @@ use std::net::{SocketAddr, TcpStream};
 
 use anyhow::{Context, ensure};
 use rustls::ClientConnection;
-use tailwater_client::{Thread, block_on};
+use tailwater_client::{Address, Config, Thread, block_on};
 
-use super::security::ClientSecurity;
+use super::frames::Api;
 
 /// Initial size of the receive buffer. It grows for larger responses.
 const INBOX_BYTES: usize = 64 << 10;
@@ -18,8 +18,9 @@ const INBOX_BYTES: usize = 64 << 10;
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// A socket with optional TLS and a buffer of received bytes.
-pub(crate) struct Connection {
-    pub(crate) stream: TcpStream,
+pub struct Connection {
+    /// The socket, for a poller.
+    pub stream: TcpStream,
     tls: Option<Box<ClientConnection>>,
     /// The receive buffer. The bytes in `begin..end` have been received but not yet taken.
     inbox: Vec<u8>,
@@ -29,7 +30,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Connects and switches the socket to non-blocking mode.
-    pub(crate) fn open(addr: SocketAddr) -> anyhow::Result<Self> {
+    pub fn open(addr: SocketAddr) -> anyhow::Result<Self> {
         let stream =
             TcpStream::connect(addr).with_context(|| format!("cannot connect to {addr}"))?;
         stream.set_nodelay(true)?;
@@ -38,19 +39,17 @@ impl Connection {
     }
 
     /// Connects, performs the TLS handshake and SASL authentication if configured, and switches to
-    /// non-blocking mode.
-    pub(crate) fn open_with_security(
-        addr: SocketAddr,
-        security: &ClientSecurity,
-    ) -> anyhow::Result<Self> {
-        if security.is_plaintext() {
-            return Self::open(addr);
-        }
-        let config = security.config(addr);
+    /// non-blocking mode. Fails unless the broker supports `api`.
+    pub(super) fn open_for(api: Api, broker: &Address, config: &Config) -> anyhow::Result<Self> {
         let thread = Thread::default();
-        let broker = &config.bootstrap[0];
-        let opening = tailwater_client::Connection::open(&thread, broker, &config);
-        let (stream, tls) = block_on(opening)?.into_parts();
+        let opened = block_on(tailwater_client::Connection::open(&thread, broker, config))?;
+        let Api { key, version } = api;
+        ensure!(
+            opened.supports_api(key, version),
+            "{broker} does not support version {version} of API {key}"
+        );
+
+        let (stream, tls) = opened.into_parts();
         stream.set_nonblocking(true)?;
         Ok(Self {
             tls: tls.map(Box::new),
@@ -59,7 +58,7 @@ impl Connection {
     }
 
     /// Wraps a non-blocking socket.
-    pub(crate) fn of(stream: TcpStream) -> Self {
+    pub fn of(stream: TcpStream) -> Self {
         Self {
             stream,
             tls: None,
@@ -71,7 +70,7 @@ impl Connection {
 
     /// Writes as much of `bytes` as fits and returns the count, which may be 0. With TLS, the
     /// ciphertext stays buffered until the next write or [`Connection::flush`].
-    pub(crate) fn write(&mut self, bytes: &[u8]) -> anyhow::Result<usize> {
+    pub fn write(&mut self, bytes: &[u8]) -> anyhow::Result<usize> {
         if !self.flush()? {
             return Ok(0);
         }
@@ -87,7 +86,7 @@ impl Connection {
     }
 
     /// Writes buffered TLS data and returns whether the socket accepted all of it.
-    pub(crate) fn flush(&mut self) -> anyhow::Result<bool> {
+    pub fn flush(&mut self) -> anyhow::Result<bool> {
         let Some(tls) = &mut self.tls else {
             return Ok(true);
         };
@@ -102,7 +101,7 @@ impl Connection {
     }
 
     /// Reads once from the socket. Returns false if no data was available.
-    pub(crate) fn fill(&mut self) -> anyhow::Result<bool> {
+    pub fn fill(&mut self) -> anyhow::Result<bool> {
         self.reserve_buffer()?;
         let into = &mut self.inbox[self.end..];
         let read = match &mut self.tls {
@@ -110,7 +109,7 @@ impl Connection {
             Some(tls) => decrypted(&mut self.stream, tls, into),
         };
         match read {
-            Ok(0) => anyhow::bail!("the peer closed the connection"),
+            Ok(0) => Err(io::Error::other("the peer closed the connection").into()),
             Ok(count) => {
                 self.end += count;
                 Ok(true)
@@ -121,7 +120,7 @@ impl Connection {
     }
 
     /// Returns the next complete frame without its length prefix, if one is buffered.
-    pub(crate) fn take(&mut self) -> Option<&[u8]> {
+    pub fn take(&mut self) -> Option<&[u8]> {
         let length = self.length()?;
         let begin = self.begin + 4;
         if self.end < begin + length {
@@ -191,6 +190,7 @@ mod tests {
     use tailwater_client::security::tls::{ClientAuth, ClientTls, Keystore, Secret, ServerTls};
 
     use super::*;
+    use crate::generator::frames::PRODUCE;
 
     /// Echoes one frame, after a pause that lets the sender fill its socket buffer.
     fn echo(mut peer: impl Read + Write) -> io::Result<()> {
@@ -204,15 +204,15 @@ mod tests {
         peer.flush()
     }
 
-    /// Responds to ApiVersions with an empty list of APIs.
+    /// Responds to ApiVersions with Produce as the only API.
     fn greet(mut peer: impl Read + Write) -> io::Result<()> {
         let mut length = [0; 4];
         peer.read_exact(&mut length)?;
         let mut request = vec![0; u32::from_be_bytes(length) as usize];
         peer.read_exact(&mut request)?;
-        peer.write_all(&[0, 0, 0, 10])?;
+        peer.write_all(&[0, 0, 0, 16])?;
         peer.write_all(&request[4..8])?;
-        peer.write_all(&[0; 6])?;
+        peer.write_all(&[0, 0, 0, 0, 0, 1, 0, 0, 0, 7, 0, 7])?;
         peer.flush()
     }
 
@@ -234,10 +234,6 @@ mod tests {
             trust: Some(text(made.cert.pem())),
             ..ClientTls::default()
         };
-        let security = ClientSecurity {
-            tls: Some(client.load().unwrap()),
-            sasl: None,
-        };
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = listener.local_addr().unwrap();
         let peer = std::thread::spawn(move || {
@@ -245,7 +241,10 @@ mod tests {
             greet(&mut peer)?;
             echo(&mut peer)
         });
-        let mut connection = Connection::open_with_security(addr, &security).unwrap();
+        let broker: Address = addr.to_string().parse().unwrap();
+        let mut config = Config::new(Vec::new());
+        config.tls = Some(client.load().unwrap());
+        let mut connection = Connection::open_for(PRODUCE, &broker, &config).unwrap();
         let body: Vec<u8> = (0..16 << 20).map(|at: u32| (at % 251) as u8).collect();
         let mut frame = u32::try_from(body.len()).unwrap().to_be_bytes().to_vec();
         frame.extend_from_slice(&body);

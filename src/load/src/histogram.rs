@@ -3,16 +3,17 @@
 //! Histograms are merged and percentiles are read from the merged result. Percentiles are never
 //! averaged.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, bail};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hdrhistogram::Histogram;
+use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
 use hdrhistogram::serialization::{Deserializer, Serializer, V2DeflateSerializer};
 
 /// The names and quantiles of the percentiles in every report row.
-pub(crate) const QUANTILES: [(&str, f64); 5] = [
+pub const QUANTILES: [(&str, f64); 5] = [
     ("p50", 0.5),
     ("p90", 0.9),
     ("p99", 0.99),
@@ -27,7 +28,7 @@ const SIGNIFICANT_DIGITS: u8 = 3;
 
 /// A histogram of durations.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct LatencyHistogram(Histogram<u64>);
+pub struct LatencyHistogram(Histogram<u64>);
 
 impl Default for LatencyHistogram {
     fn default() -> Self {
@@ -38,21 +39,18 @@ impl Default for LatencyHistogram {
 
 impl LatencyHistogram {
     /// Records one value, capped at one hour.
-    pub(crate) fn record(&mut self, ns: u64) {
+    pub fn record(&mut self, ns: u64) {
         self.0.saturating_record(ns);
     }
 
     /// Runs `operation`, and records its duration if it succeeds.
-    pub(crate) fn time<T>(
-        &mut self,
-        operation: impl FnOnce() -> anyhow::Result<T>,
-    ) -> anyhow::Result<T> {
+    pub fn time<T>(&mut self, operation: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
         let began = Instant::now();
         operation().inspect(|_| self.record(crate::clock::nanos(began.elapsed())))
     }
 
     /// Times `operation` in a closed loop for `duration`.
-    pub(crate) fn repeat_for(
+    pub fn repeat_for(
         &mut self,
         duration: Duration,
         mut operation: impl FnMut() -> anyhow::Result<()>,
@@ -65,47 +63,51 @@ impl LatencyHistogram {
     }
 
     /// Records `count` occurrences of a value.
-    pub(crate) fn record_many(&mut self, ns: u64, count: u64) {
+    pub fn record_many(&mut self, ns: u64, count: u64) {
         self.0.saturating_record_n(ns, count);
     }
 
     /// Adds all values of `other`.
-    pub(crate) fn merge(&mut self, other: &LatencyHistogram) {
+    pub fn merge(&mut self, other: &LatencyHistogram) {
         self.0.add(&other.0).expect("all have the same bounds");
     }
 
     /// Returns the number of recorded values.
-    pub(crate) fn len(&self) -> u64 {
+    pub fn len(&self) -> u64 {
         self.0.len()
     }
 
+    /// Returns whether no value was recorded.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Returns the value at quantile `part` in nanoseconds, or 0 if the histogram is empty.
-    pub(crate) fn ns(&self, part: f64) -> u64 {
-        if self.len() == 0 {
+    pub fn ns(&self, part: f64) -> u64 {
+        if self.is_empty() {
             return 0;
         }
         self.0.value_at_quantile(part)
     }
 
     /// Returns the value at quantile `part` in microseconds.
-    pub(crate) fn us(&self, part: f64) -> f64 {
+    pub fn us(&self, part: f64) -> f64 {
         self.ns(part) as f64 / 1e3
     }
 
     /// Returns the maximum in microseconds.
-    pub(crate) fn max_us(&self) -> f64 {
+    pub fn max_us(&self) -> f64 {
         self.0.max() as f64 / 1e3
     }
 
     /// Returns the number of values of at least `ns`, within the histogram's precision.
-    #[cfg(test)]
-    pub(crate) fn count_from(&self, ns: u64) -> u64 {
+    pub fn count_from(&self, ns: u64) -> u64 {
         self.0.count_between(ns, HIGHEST_NS)
     }
 
     /// Encodes the histogram in compressed HdrHistogram V2 format as base64, which HdrHistogram's
     /// tools can read.
-    pub(crate) fn encode(&self) -> anyhow::Result<String> {
+    pub fn encode(&self) -> anyhow::Result<String> {
         let mut bytes = Vec::new();
         let serialized = V2DeflateSerializer::new().serialize(&self.0, &mut bytes);
         serialized.map_err(|error| anyhow::anyhow!("cannot encode histogram: {error:?}"))?;
@@ -113,7 +115,7 @@ impl LatencyHistogram {
     }
 
     /// Decodes the output of [`LatencyHistogram::encode`].
-    pub(crate) fn decode(text: &str) -> anyhow::Result<Self> {
+    pub fn decode(text: &str) -> anyhow::Result<Self> {
         let bytes = STANDARD
             .decode(text)
             .context("histogram is not valid base64")?;
@@ -127,6 +129,39 @@ impl LatencyHistogram {
         }
         Ok(found)
     }
+}
+
+/// One line of an HdrHistogram interval log.
+#[derive(Debug)]
+pub struct LogEntry<'a> {
+    /// The name of the series, without spaces or commas. HdrHistogram's tools read the untagged
+    /// series by default.
+    pub tag: Option<&'a str>,
+    /// The start of the interval, from the start of the log.
+    pub offset: Duration,
+    /// The length of the interval.
+    pub length: Duration,
+    /// The latencies of the interval.
+    pub latencies: &'a LatencyHistogram,
+}
+
+/// Encodes an HdrHistogram interval log, whose values are nanoseconds.
+pub fn interval_log(start: SystemTime, entries: &[LogEntry<'_>]) -> anyhow::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let mut serializer = V2DeflateSerializer::new();
+    let mut log = IntervalLogWriterBuilder::new()
+        .add_comment("Values are nanoseconds, and each interval's maximum is in milliseconds.")
+        .with_start_time(start)
+        .with_base_time(start)
+        .with_max_value_divisor(1e6)
+        .begin_log_with(&mut bytes, &mut serializer)?;
+
+    for entry in entries {
+        let tag = entry.tag.and_then(Tag::new);
+        log.write_histogram(&entry.latencies.0, entry.offset, entry.length, tag)
+            .map_err(|error| anyhow::anyhow!("cannot encode histogram: {error:?}"))?;
+    }
+    Ok(bytes)
 }
 
 #[cfg(test)]

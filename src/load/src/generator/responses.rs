@@ -1,10 +1,11 @@
-//! Minimal parsers for Produce and Fetch responses. A truncated response or an error code fails the
-//! benchmark with a message.
+//! Minimal parsers for Produce and Fetch responses. An error code becomes a
+//! [`tailwater_client::Error`], which says whether the request can be retried.
 
-use anyhow::{Context, bail, ensure};
+use anyhow::Context;
+use tailwater_client::Error;
 
 /// A cursor over the bytes of a response.
-pub(crate) struct ResponseReader<'a>(&'a [u8]);
+struct ResponseReader<'a>(&'a [u8]);
 
 impl<'a> ResponseReader<'a> {
     fn take(&mut self, count: usize) -> anyhow::Result<&'a [u8]> {
@@ -40,12 +41,12 @@ impl<'a> ResponseReader<'a> {
 }
 
 /// Returns the correlation id of a response.
-pub(crate) fn correlation(frame: &[u8]) -> anyhow::Result<i32> {
+pub fn correlation(frame: &[u8]) -> anyhow::Result<i32> {
     ResponseReader(frame).i32()
 }
 
 /// Checks that a Produce v7 response reports no error for any partition.
-pub(crate) fn produced(frame: &[u8]) -> anyhow::Result<()> {
+pub fn produced(frame: &[u8]) -> anyhow::Result<()> {
     let mut response = ResponseReader(frame);
     response.i32()?; // correlation ID
     for _ in 0..response.count()? {
@@ -53,10 +54,7 @@ pub(crate) fn produced(frame: &[u8]) -> anyhow::Result<()> {
         for _ in 0..response.count()? {
             let index = response.i32()?;
             let error = response.i16()?;
-            ensure!(
-                error == 0,
-                "produce to partition {index} failed with error code {error}"
-            );
+            Error::check(error, None, || format!("writing to partition {index}"))?;
             response.take(24)?; // base offset, log append time, log start offset
         }
     }
@@ -64,21 +62,24 @@ pub(crate) fn produced(frame: &[u8]) -> anyhow::Result<()> {
 }
 
 /// One partition of a Fetch v11 response.
-pub(crate) struct Fetched<'a> {
-    pub(crate) partition: usize,
-    pub(crate) high_watermark: i64,
-    pub(crate) records: &'a [u8],
+pub struct Fetched<'a> {
+    /// The partition index.
+    pub partition: usize,
+    /// The offset after the last committed record.
+    pub high_watermark: i64,
+    /// The batches, of which the last may be truncated.
+    pub records: &'a [u8],
 }
 
 /// Parses a Fetch v11 response and calls `each` for every partition.
-pub(crate) fn fetched<'a>(
+pub fn fetched<'a>(
     frame: &'a [u8],
     mut each: impl FnMut(Fetched<'a>) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let mut response = ResponseReader(frame);
     response.take(8)?; // correlation ID, throttle time
     let error = response.i16()?;
-    ensure!(error == 0, "fetch failed with error code {error}");
+    Error::check(error, None, || "fetching".to_owned())?;
     response.i32()?; // session ID
 
     for _ in 0..response.count()? {
@@ -86,9 +87,7 @@ pub(crate) fn fetched<'a>(
         for _ in 0..response.count()? {
             let index = response.i32()?;
             let error = response.i16()?;
-            if error != 0 {
-                bail!("fetch from partition {index} failed with error code {error}");
-            }
+            Error::check(error, None, || format!("reading partition {index}"))?;
 
             let high_watermark = response.i64()?;
             response.take(16)?; // last stable offset, log start offset

@@ -1,10 +1,11 @@
-//! The statistics with which the report compares two benchmark results.
+//! The statistics with which `bench`, `tune` and `tailwater-perf` compare two benchmark results.
 //!
 //! Each benchmark is repeated in several *rounds*, and has one value for each round. [`ratio`]
 //! divides the medians of two benchmarks, and estimates a confidence interval by bootstrapping. A
-//! [`Goal`] is met only if the whole interval is within its limit.
+//! [`Goal`] is met only if the whole interval is within its limit, and a [`Change`] is real only if
+//! the whole interval is beyond a tolerance.
 
-use crate::load::frames::SplitMix64;
+use crate::generator::frames::SplitMix64;
 
 /// Number of bootstrap resamples.
 const RESAMPLES: usize = 4000;
@@ -14,24 +15,66 @@ const HIGH_QUANTILE: f64 = 0.975;
 
 /// The ratio between two scenarios' medians, each taken over all rounds.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Ratio {
-    pub(crate) median: f64,
-    /// Lower end of the 95% confidence interval, bootstrapped over rounds. `high` is the upper end.
-    pub(crate) low: f64,
-    pub(crate) high: f64,
-    /// The smallest ratio of any single round. `most` is the largest.
-    pub(crate) least: f64,
-    pub(crate) most: f64,
-    pub(crate) rounds: usize,
+pub struct Ratio {
+    /// The first median divided by the second.
+    pub median: f64,
+    /// Lower end of the 95% confidence interval, bootstrapped over rounds.
+    pub low: f64,
+    /// Upper end of that interval.
+    pub high: f64,
+    /// The smallest ratio of any single round.
+    pub least: f64,
+    /// The largest ratio of any single round.
+    pub most: f64,
+    /// The number of rounds.
+    pub rounds: usize,
 }
 
-/// Minimum number of rounds for a confidence interval.
-pub(crate) const ROUNDS_MIN: usize = 10;
+/// Minimum number of rounds for a confidence interval that is narrow enough to judge a [`Goal`].
+pub const ROUNDS_MIN: usize = 10;
+
+/// Minimum number of rounds for a [`Change`]. Chance alone puts all of six rounds on the same side
+/// in 3% of the cases, and all of five in 6%.
+pub const CHANGE_ROUNDS_MIN: usize = 6;
+
+/// The direction in which one benchmark differs from another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// The first benchmark's values are lower.
+    Lower,
+    /// The first benchmark's values are higher.
+    Higher,
+    /// The rounds do not show a difference beyond the tolerance.
+    WithinNoise,
+}
+
+impl Ratio {
+    /// Returns the direction of the difference. It counts only if one side exceeds the other by
+    /// more than the fraction `tolerance` throughout the confidence interval.
+    pub fn change(&self, tolerance: f64) -> Change {
+        if self.rounds < CHANGE_ROUNDS_MIN {
+            Change::WithinNoise
+        } else if self.low > 1.0 + tolerance {
+            Change::Higher
+        } else if self.high < 1.0 / (1.0 + tolerance) {
+            Change::Lower
+        } else {
+            Change::WithinNoise
+        }
+    }
+
+    /// Formats the ratio as a relative change with its interval, such as `-20% (-31% to -12%)`.
+    pub fn percentages(&self) -> String {
+        let percent = |ratio: f64| format!("{:+}%", ((ratio - 1.0) * 100.0).round() as i64);
+        let [median, low, high] = [self.median, self.low, self.high].map(percent);
+        format!("{median} ({low} to {high})")
+    }
+}
 
 /// Returns the ratio of the medians of `a` and `b`, which hold one value per round, or `None` if
 /// they are empty. Resampling keeps each round's pair together, so a disturbance that affected both
 /// sides counts once.
-pub(crate) fn ratio(a: &[f64], b: &[f64]) -> Option<Ratio> {
+pub fn ratio(a: &[f64], b: &[f64]) -> Option<Ratio> {
     assert_eq!(a.len(), b.len(), "both sides have one value per round");
     if a.is_empty() {
         return None;
@@ -44,7 +87,7 @@ pub(crate) fn ratio(a: &[f64], b: &[f64]) -> Option<Ratio> {
         let mut drawn_a = Vec::with_capacity(a.len());
         let mut drawn_b = Vec::with_capacity(a.len());
         for _ in 0..a.len() {
-            let round = (random.next() % a.len() as u64) as usize;
+            let round = (random.next_u64() % a.len() as u64) as usize;
             drawn_a.push(a[round]);
             drawn_b.push(b[round]);
         }
@@ -65,7 +108,7 @@ pub(crate) fn ratio(a: &[f64], b: &[f64]) -> Option<Ratio> {
 }
 
 /// Returns the median. For an even count, it is the mean of the two middle values.
-pub(crate) fn median(values: &[f64]) -> f64 {
+pub fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
     let middle = sorted.len() / 2;
@@ -79,13 +122,15 @@ pub(crate) fn median(values: &[f64]) -> f64 {
 }
 
 /// The smallest and the largest of some values.
-pub(crate) struct Extremes {
-    pub(crate) least: f64,
-    pub(crate) most: f64,
+pub struct Extremes {
+    /// The smallest value.
+    pub least: f64,
+    /// The largest value.
+    pub most: f64,
 }
 
 /// Returns the smallest and the largest of `values`.
-pub(crate) fn range(values: &[f64]) -> Extremes {
+pub fn range(values: &[f64]) -> Extremes {
     Extremes {
         least: values.iter().copied().fold(f64::INFINITY, f64::min),
         most: values.iter().copied().fold(f64::NEG_INFINITY, f64::max),
@@ -95,20 +140,22 @@ pub(crate) fn range(values: &[f64]) -> Extremes {
 /// Returns whether every value of `higher` is above every value of `lower`, and its median by at
 /// least a tenth. With too few rounds for a confidence interval, any smaller difference is treated
 /// as noise.
-pub(crate) fn is_clearly_above(higher: &[f64], lower: &[f64]) -> bool {
+pub fn is_clearly_above(higher: &[f64], lower: &[f64]) -> bool {
     range(higher).least > range(lower).most && median(higher) >= 1.1 * median(lower)
 }
 
 /// The limit that a ratio must meet.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Goal {
+pub enum Goal {
+    /// An upper limit.
     AtMost(f64),
+    /// A lower limit.
     AtLeast(f64),
 }
 
 impl Goal {
     /// Returns whether `value` is within the limit.
-    pub(crate) fn is_met_by(self, value: f64) -> bool {
+    pub fn is_met_by(self, value: f64) -> bool {
         match self {
             Goal::AtMost(most) => value <= most,
             Goal::AtLeast(least) => value >= least,
@@ -117,7 +164,7 @@ impl Goal {
 
     /// Returns whether the goal is met, as text: `undecided` if the confidence interval contains
     /// the limit.
-    pub(crate) fn verdict(self, ratio: &Ratio) -> &'static str {
+    pub fn verdict(self, ratio: &Ratio) -> &'static str {
         if ratio.rounds < ROUNDS_MIN {
             return "too few rounds";
         }
@@ -150,7 +197,7 @@ mod tests {
         let mut noise = SplitMix64::new(9);
         let mut some = |centre: f64, count: usize| -> Vec<f64> {
             (0..count)
-                .map(|_| centre * (0.9 + (noise.next() % 2000) as f64 / 10_000.0))
+                .map(|_| centre * (0.9 + (noise.next_u64() % 2000) as f64 / 10_000.0))
                 .collect()
         };
         let few_a = some(150.0, 6);
@@ -177,6 +224,21 @@ mod tests {
         let same = ratio(&[3.0, 4.0, 5.0], &[3.0, 4.0, 5.0]).unwrap();
         assert_eq!((same.median, same.low, same.high), (1.0, 1.0, 1.0));
         assert_eq!(ratio(&[], &[]), None);
+    }
+
+    #[test]
+    fn change_needs_enough_rounds_and_an_interval_beyond_the_tolerance() {
+        let before = [100.0, 102.0, 98.0, 101.0, 99.0, 100.0];
+        let change = |after: [f64; 6], rounds: usize| {
+            let found = ratio(&after[..rounds], &before[..rounds]).unwrap();
+            found.change(0.05)
+        };
+        assert_eq!(change([120.0; 6], 6), Change::Higher);
+        assert_eq!(change([80.0; 6], 6), Change::Lower);
+        assert_eq!(change([80.0; 6], 5), Change::WithinNoise);
+        assert_eq!(change([104.0; 6], 6), Change::WithinNoise);
+        let scattered = [60.0, 70.0, 130.0, 65.0, 140.0, 75.0];
+        assert_eq!(change(scattered, 6), Change::WithinNoise);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::schedule::Window;
 use crate::clock::now_ns;
 use crate::histogram::LatencyHistogram;
-use crate::machine;
+use crate::host;
 
 /// Sleep time of a watcher thread. A pause may start up to this long before it is observed.
 const TICK_NS: u64 = 4_000_000;
@@ -26,16 +26,16 @@ const WAKEUP_SKEW_MAX_NS: u64 = LATE_NS;
 
 /// The time ranges in which all cores were paused, in order.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct HostPauses(Vec<Range<u64>>);
+pub struct HostPauses(Vec<Range<u64>>);
 
 impl HostPauses {
     /// Watches all available cores until the window ends. Returns `None` if there is only one core.
-    pub(crate) fn watch(window: Window) -> anyhow::Result<Option<Self>> {
-        let cpus = machine::usable_cpus()?;
+    pub(super) fn watch(window: Window) -> anyhow::Result<Option<Self>> {
+        let cpus = host::usable_cpus()?;
         if cpus.len() < 2 {
             return Ok(None);
         }
-        let late_wakeups = machine::in_parallel(cpus, |cpu| late_wakes(cpu, window))?;
+        let late_wakeups = host::in_parallel(cpus, |cpu| late_wakes(cpu, window))?;
         Ok(Some(Self::common(late_wakeups)))
     }
 
@@ -48,13 +48,13 @@ impl HostPauses {
     }
 
     /// Returns the total observed pause time in milliseconds.
-    pub(crate) fn total_ms(&self) -> f64 {
+    pub fn total_ms(&self) -> f64 {
         self.0.iter().map(|stop| stop.end - stop.start).sum::<u64>() as f64 / 1e6
     }
 
     /// Returns the median interval between the ends of consecutive pauses, if most intervals (and
     /// at least three) are within 5% of it.
-    pub(crate) fn period_ms(&self) -> Option<f64> {
+    pub fn period_ms(&self) -> Option<f64> {
         let mut intervals: Vec<u64> = self
             .0
             .windows(2)
@@ -72,7 +72,7 @@ impl HostPauses {
 
     /// Returns the latencies of the requests that overlap no host pause. Requests delayed only by
     /// the backlog that a pause left are included.
-    pub(crate) fn between(&self, requests: &[Range<u64>]) -> LatencyHistogram {
+    pub fn between(&self, requests: &[Range<u64>]) -> LatencyHistogram {
         let mut times = LatencyHistogram::default();
         for request in requests
             .iter()
@@ -122,7 +122,7 @@ fn overlap<'a>(spans: &'a [Range<u64>], own: &Range<u64>) -> Option<&'a Range<u6
 /// Sleeps in ticks on `cpu` until the window ends. Returns the due and the actual time of each late
 /// wakeup.
 fn late_wakes(cpu: usize, window: Window) -> anyhow::Result<Vec<Range<u64>>> {
-    machine::pin(cpu)?;
+    host::pin(cpu)?;
     let mut late = Vec::new();
     let mut woke_ns = now_ns();
     while woke_ns < window.end_ns {

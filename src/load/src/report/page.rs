@@ -5,10 +5,11 @@ use comfy_table::{Table, presets};
 const STYLE: &str = "body{font:15px/1.5 sans-serif;max-width:70em;margin:2em auto;padding:0 \
                      1em;color:#222}table{border-collapse:collapse;font-size:13px;display:block;\
                      overflow-x:auto;margin:1em 0}td,th{border-bottom:1px solid #ddd;padding:.3em \
-                     .6em;text-align:left;vertical-align:top}svg{max-width:60em;width:100%}";
+                     .6em;text-align:left;vertical-align:top}pre{overflow-x:auto}\
+                     svg{max-width:60em;width:100%}";
 
 /// Escapes text for HTML and SVG.
-pub(super) fn escape(text: &str) -> String {
+pub fn escape(text: &str) -> String {
     text.replace('&', "&amp;")
         .replace('<', "&lt;")
         .replace('>', "&gt;")
@@ -20,13 +21,16 @@ fn element(tag: &str, text: &str) -> String {
 }
 
 /// A document in both formats. Only the HTML has charts.
-pub(super) struct Page {
-    pub(super) markdown: String,
-    pub(super) html: String,
+pub struct Page {
+    /// The Markdown so far.
+    pub markdown: String,
+    /// The HTML so far, to which a chart's SVG can be appended.
+    pub html: String,
 }
 
 impl Page {
-    pub(super) fn new(title: &str) -> Self {
+    /// Starts a document.
+    pub fn new(title: &str) -> Self {
         let head = element("title", title);
         let heading = element("h1", title);
         Self {
@@ -38,18 +42,26 @@ impl Page {
         }
     }
 
-    pub(super) fn heading(&mut self, text: &str) {
+    /// Appends a heading.
+    pub fn heading(&mut self, text: &str) {
         self.markdown += &format!("\n## {text}\n");
         self.html += &element("h2", text);
     }
 
-    pub(super) fn text(&mut self, text: &str) {
+    /// Appends a paragraph.
+    pub fn text(&mut self, text: &str) {
         self.markdown += &format!("\n{text}\n");
         self.html += &element("p", text);
     }
 
+    /// Appends text whose lines are kept as they are.
+    pub fn preformatted(&mut self, text: &str) {
+        self.markdown += &format!("\n```\n{text}```\n");
+        self.html += &element("pre", text);
+    }
+
     /// Appends a table without its empty columns, unless it has no rows.
-    pub(super) fn table(&mut self, head: &[&str], rows: &[Vec<String>]) {
+    pub fn table(&mut self, head: &[&str], rows: &[Vec<String>]) {
         if rows.is_empty() {
             return;
         }

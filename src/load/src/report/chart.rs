@@ -1,14 +1,16 @@
-//! Draws the line charts of the benchmark report as SVG.
+//! Draws the line charts of a report as SVG.
 //!
 //! [`Chart::svg`] draws the grid, the axis labels and then each series. The vertical axis is
 //! logarithmic, and spans whole powers of ten.
 
 use std::fmt::Write;
 
-use super::{escape, number};
+use super::number;
+use super::page::escape;
+use crate::histogram::{LatencyHistogram, QUANTILES};
 
 /// The scale of the horizontal axis.
-pub(crate) enum Axis {
+pub enum Axis {
     /// Named categories at positions 0, 1, 2 and so on.
     Names(Vec<String>),
     /// A linear scale from zero.
@@ -16,19 +18,46 @@ pub(crate) enum Axis {
 }
 
 /// One data series.
-pub(crate) struct Line {
-    pub(crate) name: String,
-    pub(crate) points: Vec<(f64, f64)>,
+pub struct Line {
+    /// The name in the legend.
+    pub name: String,
+    /// The horizontal position and the value of each point.
+    pub points: Vec<(f64, f64)>,
+}
+
+impl Axis {
+    /// Returns the axis for the lines of [`Line::percentiles`].
+    pub fn percentiles() -> Self {
+        Self::Names(curve_points().map(|(name, _)| name.to_owned()).collect())
+    }
+}
+
+impl Line {
+    /// Returns the latency curve of a histogram, in microseconds.
+    pub fn percentiles(name: String, latencies: &LatencyHistogram) -> Self {
+        let values = curve_points().map(|(_, quantile)| latencies.us(quantile));
+        let points = (0..).map(f64::from).zip(values).collect();
+        Self { name, points }
+    }
+}
+
+/// Returns the names and the quantiles of the points of a latency curve.
+fn curve_points() -> impl Iterator<Item = (&'static str, f64)> {
+    QUANTILES.into_iter().chain([("max", 1.0)])
 }
 
 /// A line chart.
-pub(crate) struct Chart {
-    pub(crate) title: String,
+pub struct Chart {
+    /// The heading.
+    pub title: String,
     /// Unit of the vertical axis.
-    pub(crate) unit: String,
-    pub(crate) x_title: String,
-    pub(crate) x: Axis,
-    pub(crate) lines: Vec<Line>,
+    pub unit: String,
+    /// The label of the horizontal axis.
+    pub x_title: String,
+    /// The scale of the horizontal axis.
+    pub x: Axis,
+    /// The data series.
+    pub lines: Vec<Line>,
 }
 
 const WIDTH: f64 = 860.0;
@@ -56,7 +85,7 @@ struct Tick {
 
 impl Chart {
     /// Renders the chart as a standalone SVG document.
-    pub(crate) fn svg(&self) -> String {
+    pub fn svg(&self) -> String {
         let legend = self.lines.len() as f64 * LEGEND_LINE;
         let height = TOP + PLOT_HEIGHT + 50.0 + legend;
         let mut svg = format!(
@@ -250,7 +279,8 @@ fn y_of(us: f64, Decades { low, high }: Decades) -> f64 {
     TOP + PLOT_HEIGHT * (1.0 - part.clamp(0.0, 1.0))
 }
 
-pub(super) fn put(svg: &mut String, what: std::fmt::Arguments<'_>) {
+/// Appends formatted text.
+pub fn put(svg: &mut String, what: std::fmt::Arguments<'_>) {
     svg.write_fmt(what)
         .expect("writing to a String cannot fail");
 }

@@ -6,32 +6,79 @@ use crate::clock::SECOND_NS;
 /// The schedule of an open loop: request `k` is due at `start + k / rate`, regardless of earlier
 /// requests. Each thread sends every `step`-th request, starting at `first`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Schedule {
-    pub(crate) start_ns: u64,
+pub struct Schedule {
+    /// The time at which request 0 is due.
+    pub start_ns: u64,
     /// Requests per second over all threads.
-    pub(crate) rate: u64,
-    pub(crate) first: u64,
-    pub(crate) step: u64,
+    pub rate: u64,
+    /// The number of this thread's first request.
+    pub first: u64,
+    /// The distance between this thread's requests.
+    pub step: u64,
 }
 
 impl Schedule {
     /// Returns when this thread's request number `index` is due. Each time is computed from the
     /// start, so rounding errors do not accumulate and a late request does not delay later ones.
-    pub(crate) fn due_ns(&self, index: u64) -> u64 {
-        self.start_ns + (self.first + index * self.step) * SECOND_NS / self.rate
+    pub fn due_ns(&self, index: u64) -> u64 {
+        let number = u128::from(self.first) + u128::from(index) * u128::from(self.step);
+        let offset_ns = number * u128::from(SECOND_NS) / u128::from(self.rate);
+        self.start_ns + offset_ns as u64
+    }
+
+    /// Returns how many of this thread's requests are due before `time_ns`.
+    fn count_before(&self, time_ns: u64) -> u64 {
+        let elapsed_ns = u128::from(time_ns.saturating_sub(self.start_ns));
+        let of_all_threads = (elapsed_ns * u128::from(self.rate)).div_ceil(SECOND_NS.into()) as u64;
+        of_all_threads
+            .saturating_sub(self.first)
+            .div_ceil(self.step)
+    }
+}
+
+/// The times at which the records of one batching producer are due. The producers take turns, and
+/// each turn is a *burst* of records that are due together.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RecordSchedule {
+    bursts: Schedule,
+    burst: u64,
+}
+
+impl RecordSchedule {
+    /// Returns the share of `producer` in a load of `rate` records per second.
+    pub(super) fn new(start_ns: u64, rate: u64, burst: u64, producer: u64, producers: u64) -> Self {
+        let bursts = Schedule {
+            start_ns,
+            rate,
+            first: producer * burst,
+            step: producers * burst,
+        };
+        Self { bursts, burst }
+    }
+
+    /// Returns when the producer's record number `record` is due.
+    pub(super) fn due_ns(&self, record: u64) -> u64 {
+        self.bursts.due_ns(record / self.burst)
+    }
+
+    /// Returns how many of the producer's records are due before `time_ns`.
+    pub(super) fn count_before(&self, time_ns: u64) -> u64 {
+        self.bursts.count_before(time_ns) * self.burst
     }
 }
 
 /// The measurement window. A request counts if its scheduled time is in `begin_ns..end_ns`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Window {
-    pub(crate) begin_ns: u64,
-    pub(crate) end_ns: u64,
+pub struct Window {
+    /// The end of the warm-up.
+    pub begin_ns: u64,
+    /// The time from which no request is due.
+    pub end_ns: u64,
 }
 
 impl Window {
     /// Returns the window of a load that starts at `start_ns`.
-    pub(crate) fn of(start_ns: u64, warm_up_ns: u64, duration_ns: u64) -> Self {
+    pub fn of(start_ns: u64, warm_up_ns: u64, duration_ns: u64) -> Self {
         let begin_ns = start_ns + warm_up_ns;
         Self {
             begin_ns,
@@ -39,7 +86,8 @@ impl Window {
         }
     }
 
-    pub(crate) fn has(&self, intended_ns: u64) -> bool {
+    /// Returns whether a time is in the window.
+    pub fn has(&self, intended_ns: u64) -> bool {
         (self.begin_ns..self.end_ns).contains(&intended_ns)
     }
 }
@@ -104,6 +152,19 @@ mod tests {
             "in a closed loop only one request sees the stall"
         );
         assert!(closed.max_us() > 49_000.0);
+    }
+
+    #[test]
+    fn count_of_due_records_agrees_with_their_times() {
+        for (rate, burst, producers) in [(1, 1, 4), (7, 1, 3), (4999, 16, 5), (3, 2, 1)] {
+            for producer in 0..producers {
+                let schedule = RecordSchedule::new(5, rate, burst, producer, producers);
+                for time_ns in [0, 5, 6, 333_333_338, 333_333_339, 9 * SECOND_NS] {
+                    let due = (0..).take_while(|record| schedule.due_ns(*record) < time_ns);
+                    assert_eq!(schedule.count_before(time_ns), due.count() as u64);
+                }
+            }
+        }
     }
 
     #[test]

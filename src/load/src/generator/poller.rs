@@ -12,7 +12,7 @@ use crate::clock::{self, SECOND_NS};
 /// The way a thread waits for I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum WaitMode {
+pub enum WaitMode {
     /// Busy-poll on a dedicated core, so that wakeup time is not part of the measurement.
     Spin,
     /// Block in the kernel, so that wakeup time is part of the measurement.
@@ -27,11 +27,12 @@ const EVENTS: usize = 256;
 const SLEEP_NS_MAX: u64 = SECOND_NS / 10;
 
 /// The sockets of one thread, identified by number.
-pub(crate) struct Poller {
+pub struct Poller {
     /// `None` if every socket is always reported as ready; see [`READ_ALL_MAX`].
     epoll: Option<OwnedFd>,
     wait: WaitMode,
-    sockets: usize,
+    /// The registered sockets, if there is no epoll instance.
+    numbers: Vec<usize>,
     ready: Vec<usize>,
 }
 
@@ -41,7 +42,7 @@ fn epoll_failed(error: rustix::io::Errno) -> anyhow::Error {
 
 impl Poller {
     /// Creates an empty poller for an expected number of `sockets`.
-    pub(crate) fn new(wait: WaitMode, sockets: usize) -> anyhow::Result<Self> {
+    pub fn new(wait: WaitMode, sockets: usize) -> anyhow::Result<Self> {
         let by_reading = wait == WaitMode::Spin && sockets <= READ_ALL_MAX;
         let epoll = if by_reading {
             None
@@ -51,14 +52,17 @@ impl Poller {
         Ok(Self {
             epoll,
             wait,
-            sockets,
+            numbers: Vec::new(),
             ready: Vec::with_capacity(EVENTS.max(sockets)),
         })
     }
 
     /// Registers a socket for readability.
-    pub(crate) fn add(&self, socket: impl AsFd, number: usize) -> anyhow::Result<()> {
+    pub fn add(&mut self, socket: impl AsFd, number: usize) -> anyhow::Result<()> {
         let Some(epoll) = &self.epoll else {
+            if !self.numbers.contains(&number) {
+                self.numbers.push(number);
+            }
             return Ok(());
         };
         let data = epoll::EventData::new_u64(number as u64);
@@ -67,12 +71,7 @@ impl Poller {
 
     /// Sets whether a socket is also polled for writability, which is needed after a write would
     /// have blocked.
-    pub(crate) fn blocked(
-        &self,
-        socket: impl AsFd,
-        number: usize,
-        blocked: bool,
-    ) -> anyhow::Result<()> {
+    pub fn blocked(&self, socket: impl AsFd, number: usize, blocked: bool) -> anyhow::Result<()> {
         let Some(epoll) = &self.epoll else {
             return Ok(());
         };
@@ -87,10 +86,10 @@ impl Poller {
 
     /// Returns the sockets that may be ready. With `WaitMode::Park`, blocks until one is ready or
     /// until `until_ns`.
-    pub(crate) fn ready(&mut self, until_ns: u64) -> anyhow::Result<&[usize]> {
+    pub fn ready(&mut self, until_ns: u64) -> anyhow::Result<&[usize]> {
         self.ready.clear();
         let Some(epoll) = &self.epoll else {
-            self.ready.extend(0..self.sockets);
+            self.ready.extend(&self.numbers);
             return Ok(&self.ready);
         };
 
@@ -129,7 +128,7 @@ impl Poller {
     }
 
     /// Returns the socket at index `at` in the last result of [`Poller::ready`].
-    pub(crate) fn nth(&self, at: usize) -> usize {
+    pub fn nth(&self, at: usize) -> usize {
         self.ready[at]
     }
 }

@@ -18,18 +18,13 @@ pub(crate) struct ClientSecurity {
 }
 
 impl ClientSecurity {
-    /// Returns whether neither TLS nor SASL is configured.
-    pub(crate) fn is_plaintext(&self) -> bool {
-        self.tls.is_none() && self.sasl.is_none()
-    }
-
     /// Returns the client configuration for the broker at `addr`.
     pub(crate) fn config(&self, addr: SocketAddr) -> Config {
         let mut config = Config::new(vec![Address {
             host: addr.ip().to_string(),
             port: addr.port(),
         }]);
-        "tailwater-perf".clone_into(&mut config.client_id);
+        crate::client::CLIENT_ID.clone_into(&mut config.client_id);
         config.tls.clone_from(&self.tls);
         config.sasl.clone_from(&self.sasl);
         config
