@@ -36,7 +36,7 @@ impl IoResource {
     /// out.
     pub const fn limit_min(self) -> u64 {
         match self {
-            IoResource::Operations => 100,
+            IoResource::Operations => 25,
             IoResource::Bytes => 4 << 20,
         }
     }

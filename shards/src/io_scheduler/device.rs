@@ -10,6 +10,10 @@
 //! window counts as *saturated* if the device was busy for most of it and nearly all operations
 //! were queued. On a network volume, a short [streak](super::standing_queue) of queued operations
 //! can end a window early.
+//!
+//! Not every limit forms a queue. A cgroup lets a tenth of a second's operations through at full
+//! speed, and then holds back the next ones until that time is over. So a window also reports its
+//! *stall*: the longest time in which an operation was queued and the device completed nothing.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -19,14 +23,13 @@ use std::time::Duration;
 use super::background_writes::{NextTurn, STEP_BYTES_MIN};
 use super::cold_reads::ColdReadLimit;
 use super::cost::{Cost, IoLimits, IoResource, OPERATION_BYTES_MAX, Operation, PerResource};
-use super::estimator::{Estimator, Window};
+use super::estimator::{Estimator, WINDOW, Window};
 use super::rate_budget::RateBudget;
 use super::standing_queue::QueueDetector;
 use crate::ShardId;
 use crate::time::Instant;
 
-/// The minimum length of a measurement window.
-const WINDOW_NANOS: u64 = 100_000_000;
+const WINDOW_NANOS: u64 = WINDOW.as_nanos() as u64;
 
 /// The fewest reads and writes from which a window can tell that the device is saturated.
 const SAMPLES_MIN: u64 = 8;
@@ -45,6 +48,9 @@ const TRANSFER_NANOS_PER_BYTE: u64 = 1;
 
 /// An operation counts as queued if it takes this much longer than the two allowances above.
 const QUEUED_NANOS_MIN: u64 = 400_000;
+
+/// The shortest stall that is measured, which takes a look at the cache lines of all shards.
+const STALL_NANOS_MIN: u64 = 5_000_000;
 
 /// A device counts as a network volume if no operation has been faster than this. On a local SSD, a
 /// streak of slow operations more likely means that a shard was busy.
@@ -80,6 +86,10 @@ struct Completions {
     queued: AtomicU64,
     /// The total latency of the samples.
     latency_nanos: AtomicU64,
+    /// The longest stall that a sample has ended.
+    stall_nanos: AtomicU64,
+    /// When the shard's latest operation completed. A window's end does not reset it.
+    last_ended_nanos: AtomicU64,
 }
 
 /// The lowest latency of one kind of operation, which is taken as its latency without a queue.
@@ -139,6 +149,8 @@ pub struct IoDevice {
     writes: Baseline,
     durable_writes: Baseline,
     queue_detector: QueueDetector,
+    /// Whether a shard has reported a pause in the current window.
+    was_paused: AtomicBool,
     window_began_nanos: AtomicU64,
     bandwidth_scarce_until_nanos: AtomicU64,
     estimation: Mutex<Estimation>,
@@ -155,6 +167,7 @@ impl IoDevice {
             writes: Baseline::default(),
             durable_writes: Baseline::default(),
             queue_detector: QueueDetector::default(),
+            was_paused: AtomicBool::new(false),
             window_began_nanos: AtomicU64::new(0),
             bandwidth_scarce_until_nanos: AtomicU64::new(0),
             estimation: Mutex::default(),
@@ -174,6 +187,12 @@ impl IoDevice {
             exhausted: estimation.exhausted[resource],
             peak: estimation.estimator.peak(resource),
         }
+    }
+
+    /// Records that a shard did not run for a while. Its operations then seem to have been slow, so
+    /// the current window says nothing about the device.
+    pub fn record_pause(&self) {
+        self.was_paused.store(true, Relaxed);
     }
 
     /// Sets the operator's limits, each of which is raised to the lowest supported limit if
@@ -246,17 +265,17 @@ impl IoDevice {
             completions.cost[resource].fetch_add(cost[resource], Relaxed);
         }
         self.queue_detector.record_cost(cost);
+        let now = ended.as_nanos();
 
         let (baseline, len) = match operation {
             Operation::Read(len) => (&self.reads, len),
             Operation::Write(len) => (&self.writes, len),
             Operation::DurableWrite(len) => (&self.durable_writes, len),
             // A sync is no latency sample, because its latency depends on the writes before it.
-            Operation::Sync => return,
+            Operation::Sync => return completions.last_ended_nanos.store(now, Relaxed),
         };
 
         // Compare the latency with what the operation would have taken without a queue.
-        let now = ended.as_nanos();
         let nanos = now.saturating_sub(began.as_nanos());
         let unqueued_nanos = baseline.record(nanos) * UNQUEUED_LATENCY_PERCENT_MAX / 100
             + len as u64 * TRANSFER_NANOS_PER_BYTE;
@@ -264,14 +283,27 @@ impl IoDevice {
         completions.latency_nanos.fetch_add(nanos, Relaxed);
         if nanos > unqueued_nanos + QUEUED_NANOS_MIN {
             completions.queued.fetch_add(1, Relaxed);
+            let stall_nanos = self.stall_nanos(nanos - unqueued_nanos, now);
+            completions.stall_nanos.fetch_max(stall_nanos, Relaxed);
             self.record_queued(now, nanos);
         } else {
             self.queue_detector.record_unqueued();
         }
+        completions.last_ended_nanos.store(now, Relaxed);
 
         if now >= self.window_began_nanos.load(Relaxed) + WINDOW_NANOS {
             self.end_window(now);
         }
+    }
+
+    /// Returns the stall that an operation ends at `now`, after it was queued for `queued_nanos`.
+    fn stall_nanos(&self, queued_nanos: u64, now: u64) -> u64 {
+        if queued_nanos < STALL_NANOS_MIN {
+            return 0;
+        }
+        let shards = self.completions.iter();
+        let last_ended = shards.map(|shard| shard.last_ended_nanos.load(Relaxed));
+        queued_nanos.min(now.saturating_sub(last_ended.max().unwrap_or(0)))
     }
 
     /// Returns whether any operation has been too fast for a network volume.
@@ -305,7 +337,7 @@ impl IoDevice {
         // Start a new window, so that the drain gets a whole one.
         let began = self.window_began_nanos.swap(now, Relaxed);
         let length_nanos = now.saturating_sub(began).max(1);
-        let window = self.take_window(length_nanos);
+        let window = self.take_window(length_nanos, now);
         self.record_exhaustion(&mut estimation, &window, length_nanos, now);
     }
 
@@ -331,7 +363,7 @@ impl IoDevice {
         }
         self.window_began_nanos.store(now, Relaxed);
 
-        let window = self.take_window(length_nanos);
+        let window = self.take_window(length_nanos, now);
         estimation.estimator.observe(&window);
         tracing::trace!(
             ?window,
@@ -342,8 +374,8 @@ impl IoDevice {
         self.record_exhaustion(&mut estimation, &window, length_nanos, now);
     }
 
-    /// Sums up and resets the counts of all shards, for a window of this length.
-    fn take_window(&self, length_nanos: u64) -> Window {
+    /// Sums up and resets the counts of all shards, for a window that ends at `now`.
+    fn take_window(&self, length_nanos: u64, now: u64) -> Window {
         let samples = self.take(|shard| &shard.samples);
         let queued = self.take(|shard| &shard.queued);
         let latency_nanos = self.take(|shard| &shard.latency_nanos);
@@ -351,6 +383,15 @@ impl IoDevice {
             self.take(|shard| &shard.cost[resource]) as f64 * 1e9 / length_nanos as f64
         });
         let is_throttled = PerResource::from_fn(|resource| self.take_is_throttled(resource));
+        let backlog = PerResource::from_fn(|resource| {
+            let nanos = self.budgets[resource].backlog(now.cast_signed());
+            Duration::from_nanos(nanos.cast_unsigned())
+        });
+
+        let stalls = self.completions.iter();
+        let stall_nanos = stalls.map(|shard| shard.stall_nanos.swap(0, Relaxed)).max();
+        let was_paused = self.was_paused.swap(false, Relaxed);
+        let stall_nanos = stall_nanos.filter(|_| !was_paused);
 
         // By Little's law, the total latency over the window's length is the mean number of
         // operations in flight.
@@ -359,8 +400,12 @@ impl IoDevice {
         Window {
             rates,
             is_throttled,
+            backlog,
             mean_latency: Duration::from_nanos(latency_nanos / samples.max(1)),
-            is_saturated: is_busy && 100 * queued >= SATURATED_QUEUED_PERCENT_MIN * samples,
+            is_saturated: is_busy
+                && !was_paused
+                && 100 * queued >= SATURATED_QUEUED_PERCENT_MIN * samples,
+            stalled_fraction: stall_nanos.unwrap_or(0) as f64 / length_nanos as f64,
             is_local_device: self.is_local(),
         }
     }

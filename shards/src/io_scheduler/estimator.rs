@@ -7,6 +7,8 @@
 //!
 //! - A *window* is one period of measurement.
 //! - A window is *saturated* if the device had a standing queue.
+//! - A window is *stalled* if the device held operations for much of it and completed none. That is
+//!   the sign of a limit that is enforced in bursts, and counts as saturation.
 //! - A window is *throttled* if operations waited for the scheduler's limit.
 //! - The *samples* are the rates of the latest consecutive saturated windows.
 //! - A *resource* is one of the two things that a device limits: operations and bytes per second.
@@ -48,6 +50,9 @@
 use std::time::Duration;
 
 use super::cost::{IoLimits, IoResource, PerResource};
+
+/// The minimum length of a measurement window.
+pub(super) const WINDOW: Duration = Duration::from_millis(100);
 
 /// The fraction of a limit that is used. The rest lets the device regain its burst credit.
 const UTILIZATION: f64 = 0.96;
@@ -144,6 +149,23 @@ const DRAIN_UTILIZATION: f64 = 0.7;
 const DRAIN_ATTEMPTS: u32 = 4;
 const DRAIN_PROGRESS_MIN: Duration = Duration::from_millis(10);
 
+/// The most windows that a drain or a probe waits for a long queue.
+const QUEUED_WINDOWS_MAX: u32 = 20;
+
+/// A window counts as stalled from this [fraction](Window::stalled_fraction).
+const STALLED_FRACTION_MIN: f64 = 0.4;
+
+/// The same while the scheduler throttles, and so exceeds the real limit only a little. A limit that
+/// is exceeded by a sixth stalls the device for about a sixth of the time.
+const STALLED_FRACTION_NEAR_LIMIT_MIN: f64 = 0.15;
+
+/// A probe that ends with a stall shows that this fraction of the raised limit is safe.
+const STALLED_PROBE_SAFE_FRACTION: f64 = 0.6;
+
+/// One resource is steadier than the other if it varies by less than this fraction of the other's
+/// variation.
+const STEADIER_FRACTION_MAX: f64 = 0.8;
+
 /// The measurements of a device over about 100 ms.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Window {
@@ -151,11 +173,26 @@ pub(super) struct Window {
     pub(super) rates: PerResource<f64>,
     /// Whether operations waited for the resource's limit.
     pub(super) is_throttled: PerResource<bool>,
+    /// How far into the future the resource's budget was reserved at the end of the window.
+    pub(super) backlog: PerResource<Duration>,
     /// Whether the device had a standing queue.
     pub(super) is_saturated: bool,
+    /// The longest time in which the device held operations and completed none, as a fraction of
+    /// the window.
+    pub(super) stalled_fraction: f64,
     pub(super) mean_latency: Duration,
     /// Whether the device is too fast to be a network volume.
     pub(super) is_local_device: bool,
+}
+
+impl Window {
+    fn is_stalled(&self) -> bool {
+        if self.is_throttled.operations || self.is_throttled.bytes {
+            self.stalled_fraction >= STALLED_FRACTION_NEAR_LIMIT_MIN
+        } else {
+            self.stalled_fraction >= STALLED_FRACTION_MIN
+        }
+    }
 }
 
 /// The estimated limit of one resource.
@@ -197,6 +234,8 @@ pub(super) struct Estimator {
     peaks: PerResource<f64>,
     /// The rates of the previous window.
     last_rates: PerResource<f64>,
+    /// The [backlog](Window::backlog) of the latest window.
+    backlog: PerResource<Duration>,
     /// The moving average of the windows' rates.
     mean_rates: PerResource<f64>,
     /// The rates of the latest consecutive saturated windows, newest first.
@@ -257,14 +296,16 @@ impl Estimator {
             self.mean_rates[resource] +=
                 (window.rates[resource] - self.mean_rates[resource]) / RATE_SMOOTHING;
         }
+        self.backlog = window.backlog;
         self.ignored_windows_left = self.ignored_windows_left.saturating_sub(1);
 
         // Discard the samples, unless `measure` puts them back with this window.
         let samples = std::mem::take(&mut self.samples);
 
         // During a drain, only check whether the queue is gone.
+        let is_stalled = window.is_stalled();
         if let Some(drain) = self.drain.take() {
-            if window.is_saturated {
+            if window.is_saturated || is_stalled {
                 self.continue_drain(drain, window);
             } else {
                 // The queue is gone, so the limit was right.
@@ -274,14 +315,75 @@ impl Estimator {
             return;
         }
 
+        if !window.is_saturated && self.end_stalled_probes(window) {
+            return;
+        }
+
         // Measure the bottleneck. If there is none, try to raise the limits.
-        let should_measure = window.is_saturated && self.ignored_windows_left == 0;
-        if should_measure && let Some(resource) = self.bottleneck(window) {
+        let may_measure = self.ignored_windows_left == 0;
+        if may_measure && is_stalled {
+            self.measure_bursts(window, samples);
+        } else if may_measure
+            && window.is_saturated
+            && let Some(resource) = self.bottleneck(window)
+        {
             self.measure(resource, window, samples);
         } else {
             for resource in IoResource::ALL {
                 self.probe(resource, window);
             }
+        }
+    }
+
+    /// Ends the probes that have made the device stall, and returns whether there were any.
+    fn end_stalled_probes(&mut self, window: &Window) -> bool {
+        if window.stalled_fraction < STALLED_FRACTION_NEAR_LIMIT_MIN {
+            return false;
+        }
+
+        for resource in IoResource::ALL {
+            if let Some(mut known) = self.estimates[resource]
+                && known.limit > known.saturated_at[resource]
+            {
+                // Keep a part of a large increase, so that stalls with another cause cannot hold a
+                // wrong limit down for good.
+                let safe = STALLED_PROBE_SAFE_FRACTION * known.limit;
+                known.saturated_at[resource] = known.saturated_at[resource].max(safe);
+
+                let hold_windows = back_off(known.hold_windows);
+                let latency = window.mean_latency;
+                self.start_drain(resource, known.saturated_at, hold_windows, latency);
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Adds a stalled window to the `samples`, and sets a limit once they are complete.
+    ///
+    /// Bursts make single windows too uneven to agree, so the limit is their mean. It belongs to
+    /// the resource whose rate is steadier, because the sizes of the operations vary.
+    fn measure_bursts(&mut self, window: &Window, mut samples: Vec<PerResource<f64>>) {
+        samples.truncate(SAMPLES_MAX - 1);
+        samples.insert(0, window.rates);
+        if samples.len() < SAMPLES_MAX {
+            self.samples = samples;
+            return;
+        }
+
+        let means = PerResource::from_fn(|resource| mean_rate(&samples, resource));
+        let is_plausible = |resource: IoResource| means[resource] >= resource.limit_min() as f64;
+        let mut resource = self.most_utilized(means);
+        let other = resource.other();
+        let is_other_steadier =
+            variation(&samples, other) < STEADIER_FRACTION_MAX * variation(&samples, resource);
+        if is_plausible(other) && (is_other_steadier || !is_plausible(resource)) {
+            resource = other;
+        }
+
+        if is_plausible(resource) {
+            let hold_windows = self.estimates[resource].map_or(0, |known| known.hold_windows);
+            self.start_drain(resource, means, hold_windows, window.mean_latency);
         }
     }
 
@@ -438,10 +540,14 @@ impl Estimator {
             hold_windows_left: hold_windows,
             is_probing: false,
         });
+
+        // The latency cannot fall before the operations that are already queued or scheduled have
+        // completed.
+        let queue = mean_latency + self.backlog[resource];
         self.drain = Some(Drain {
             resource,
             mean_latency,
-            attempts_left: DRAIN_ATTEMPTS,
+            attempts_left: DRAIN_ATTEMPTS + whole_windows(queue),
         });
     }
 
@@ -531,9 +637,10 @@ impl Estimator {
             return;
         }
 
-        // Raise the limit, by more in each window.
+        // Raise the limit, by more each time. Then wait for the operations that were scheduled at
+        // the old rate, because only later ones can test the new rate.
         estimate.is_probing = true;
-        estimate.hold_windows_left = 0;
+        estimate.hold_windows_left = whole_windows(window.backlog[resource]);
         estimate.limit *= 1.0 + estimate.probe_step;
         estimate.probe_step *= PROBE_ACCELERATION;
         if estimate.limit > PROBE_FACTOR_MAX * estimate.saturated_at[resource] {
@@ -581,6 +688,19 @@ fn mean_rate(windows: &[PerResource<f64>], resource: IoResource) -> f64 {
     windows.iter().map(|rates| rates[resource]).sum::<f64>() / windows.len() as f64
 }
 
+/// Returns the mean deviation of the resource's rates, as a fraction of their mean.
+fn variation(windows: &[PerResource<f64>], resource: IoResource) -> f64 {
+    let mean = mean_rate(windows, resource);
+    let deviations = windows.iter().map(|rates| (rates[resource] - mean).abs());
+    deviations.sum::<f64>() / windows.len() as f64 / mean
+}
+
+/// Returns the number of windows that a queue of this length outlasts, up to
+/// [`QUEUED_WINDOWS_MAX`].
+fn whole_windows(queue: Duration) -> u32 {
+    (queue.div_duration_f64(WINDOW) as u32).min(QUEUED_WINDOWS_MAX)
+}
+
 /// Returns the length of the backoff that follows a backoff of `windows` windows.
 fn back_off(windows: u32) -> u32 {
     (BACKOFF_FACTOR * windows).clamp(BACKOFF_WINDOWS_MIN, BACKOFF_WINDOWS_MAX)
@@ -598,7 +718,9 @@ mod tests {
                 bytes: f64::from(mib << 20),
             },
             is_throttled: PerResource::default(),
+            backlog: PerResource::default(),
             is_saturated: true,
+            stalled_fraction: 0.0,
             mean_latency: Duration::from_millis(20),
             is_local_device: false,
         }

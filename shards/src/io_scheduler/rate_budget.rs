@@ -119,7 +119,7 @@ impl RateBudget {
     }
 
     /// Returns how long a new reservation of another operation would have to wait.
-    fn backlog(&self, now: i64) -> i64 {
+    pub(super) fn backlog(&self, now: i64) -> i64 {
         (self.others_free_at.load(Relaxed) - self.others_clock(now)).max(0)
     }
 

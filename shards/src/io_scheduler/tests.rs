@@ -46,6 +46,7 @@ struct Outcome {
     /// Percentiles of the whole latency, and of the part in the device.
     p99: Duration,
     device_p90: Duration,
+    device_p99: Duration,
 }
 
 struct Fixture {
@@ -54,6 +55,34 @@ struct Fixture {
     volume: RefCell<VolumeModel>,
     /// A delay of every operation that no limit causes, as on a busy host.
     extra_latency: Cell<Duration>,
+    throttle: RefCell<Option<CgroupThrottle>>,
+}
+
+/// A limit as Linux enforces it for a cgroup. Each slice of 100 ms has an allowance, which can be
+/// used at once. An operation that exceeds the allowance waits for the next slice.
+struct CgroupThrottle {
+    resource: IoResource,
+    per_second: u64,
+    /// The total that has been used or has expired.
+    used: u64,
+}
+
+impl CgroupThrottle {
+    const SLICE_NANOS: u64 = 100_000_000;
+
+    /// Returns how long an operation is held back.
+    fn delay(&mut self, bytes: usize) -> Duration {
+        let allowance = self.per_second / 10;
+        let now = now().as_nanos();
+        self.used = self.used.max(now / Self::SLICE_NANOS * allowance);
+        self.used += match self.resource {
+            IoResource::Operations => 1,
+            IoResource::Bytes => bytes as u64,
+        };
+
+        let slice = (self.used - 1) / allowance;
+        Duration::from_nanos((slice * Self::SLICE_NANOS).saturating_sub(now))
+    }
 }
 
 impl Fixture {
@@ -69,6 +98,7 @@ impl Fixture {
                 shards,
                 volume: VolumeModel::new(limits).into(),
                 extra_latency: Cell::default(),
+                throttle: RefCell::default(),
             };
             sleep(1000 * MS).await;
             fixture.write(0, PRODUCER).await;
@@ -84,7 +114,10 @@ impl Fixture {
     }
 
     fn transfer(&self, bytes: usize) -> Duration {
-        self.volume.borrow_mut().transfer(now().as_nanos(), bytes) + self.extra_latency.get()
+        let mut throttle = self.throttle.borrow_mut();
+        let held_back = throttle.as_mut().map(|throttle| throttle.delay(bytes));
+        let in_volume = self.volume.borrow_mut().transfer(now().as_nanos(), bytes);
+        held_back.unwrap_or_default() + in_volume + self.extra_latency.get()
     }
 
     /// Returns the time in the device.
@@ -122,6 +155,7 @@ impl Fixture {
             mib_per_second: (count * load.bytes) as u64 / 5 / MIB,
             p99: whole[count * 99 / 100],
             device_p90: in_device[count * 9 / 10],
+            device_p99: in_device[count * 99 / 100],
         }
     }
 
@@ -161,6 +195,74 @@ fn estimates_the_iops_of_different_volumes() {
                 usage.limit.unwrap().abs_diff(iops) < iops / 10 && usage.exhausted > 5_000 * MS,
                 "{usage:?}"
             );
+        });
+    }
+}
+
+#[test]
+fn stays_below_a_limit_that_is_enforced_in_bursts() {
+    let ssd = VolumeLimits {
+        iops: 100_000,
+        bytes_per_s: 2_000 * MIB,
+        latency: MS / 10,
+    };
+    let two_producers = Load {
+        clients: 2,
+        ..PRODUCER
+    };
+    let cases = [
+        (IoResource::Operations, 100, PRODUCER),
+        (IoResource::Operations, 100, two_producers),
+        (IoResource::Operations, 1_000, two_producers),
+        (IoResource::Bytes, 10 * MIB, Load { clients: 1, ..BULK }),
+        (IoResource::Bytes, 10 * MIB, BULK),
+        (IoResource::Bytes, 100 * MIB, Load { clients: 2, ..BULK }),
+    ];
+    for (resource, per_second, load) in cases {
+        for volume in [ssd, GP3] {
+            Fixture::test(volume, async move |fixture| {
+                fixture.throttle.replace(Some(CgroupThrottle {
+                    resource,
+                    per_second,
+                    used: 0,
+                }));
+                let got = fixture.run(30, load).await;
+
+                let used = match resource {
+                    IoResource::Operations => got.per_second,
+                    IoResource::Bytes => got.per_second * load.bytes as u64,
+                };
+                let limit = fixture.devices.data.usage(resource).limit.unwrap_or(0);
+                assert!(
+                    limit.abs_diff(per_second) < per_second / 8
+                        && used > per_second * 8 / 10
+                        && got.device_p99 < 30 * MS,
+                    "{resource:?} {per_second} on {volume:?}: limit {limit}, {got:?}"
+                );
+            });
+        }
+    }
+}
+
+#[test]
+fn pauses_of_the_process_are_no_limit() {
+    for is_reported in [false, true] {
+        Fixture::test(GP3, async move |fixture| {
+            let device = &fixture.devices.data;
+            let mut has_had_limit = false;
+            for _ in 0..50 {
+                for _ in 0..40 {
+                    fixture.write(0, PRODUCER).await;
+                }
+                fixture.extra_latency.set(75 * MS);
+                fixture.write(0, PRODUCER).await;
+                fixture.extra_latency.take();
+                if is_reported {
+                    device.record_pause();
+                }
+                has_had_limit |= device.is_limited();
+            }
+            assert_eq!(has_had_limit, !is_reported);
         });
     }
 }
