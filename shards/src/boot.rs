@@ -14,7 +14,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::ShardId;
 use crate::counters::Counters;
 use crate::embedded::Failure;
 use crate::engine::glommio::boot::Glommio;
@@ -22,6 +21,7 @@ use crate::engine::native::boot::{Epoll, Uring};
 use crate::engine::threads::{self, Main};
 use crate::memory_dir::TmpfsQuota;
 use crate::metrics::ShardMetrics;
+use crate::{PollMode, ShardId};
 
 /// The I/O engine that the shards run on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -95,35 +95,6 @@ impl Engine {
                 required: Release::new(0, 0),
                 recommended: Release::new(0, 0),
             },
-        }
-    }
-}
-
-/// The behaviour of an idle shard: sleep or busy-poll.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub enum PollMode {
-    /// Sleeps immediately. Uses no CPU while idle, but each wakeup takes about 10 to 30 µs.
-    #[default]
-    Park,
-    /// Busy-polls for `spin`, then sleeps. Costs up to `spin` of CPU time per sleep.
-    Adaptive {
-        /// The maximum time to busy-poll before sleeping.
-        spin: Duration,
-    },
-    /// Never sleeps. Each shard always uses a full CPU.
-    Spin,
-}
-
-impl PollMode {
-    /// The [names](Self::name) of all modes.
-    pub const NAMES: [&str; 3] = ["park", "adaptive", "spin"];
-
-    /// Returns the mode's name, as `--poll` takes it.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Park => "park",
-            Self::Adaptive { .. } => "adaptive",
-            Self::Spin => "spin",
         }
     }
 }

@@ -3,17 +3,18 @@
 //! For a shard that sleeps when idle, busy time is its thread's CPU time, which any thread can read
 //! from the kernel. A busy-polling shard always uses its CPU, so it sums the durations of its task
 //! polls instead, excluding polls that found nothing to do. Only those shards pay for the extra
-//! accounting. A simulated shard sums the work that it declares with [`crate::sim::work_for`].
+//! accounting. When a shard changes its poll mode, the other measure continues from the same value.
+//! A simulated shard sums the work that it declares with [`crate::sim::work_for`].
 //!
 //! Each shard also advances a *heartbeat* counter here, which shows other threads that it is not
 //! stuck.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::boot::PollMode;
-use crate::{ShardId, context};
+use crate::engine::host::Clock;
+use crate::{PollMode, ShardId, context};
 
 /// One shard's values, on their own cache lines.
 #[repr(align(128))]
@@ -21,6 +22,11 @@ use crate::{ShardId, context};
 struct Row {
     /// The id of the shard's thread, or 0 if it is not running.
     thread: AtomicI32,
+    /// Whether the shard busy-polls, and so sums its own poll times.
+    sums_poll_times: AtomicBool,
+    /// The difference between the thread's CPU time and the busy time of a shard that sleeps when
+    /// idle, which is left from earlier busy-polling. It wraps if it is negative.
+    idle_cpu_nanos: AtomicU64,
     /// The summed task poll times of a busy-polling shard. For a shard that sleeps when idle, its
     /// thread's final CPU time once it has exited.
     nanos: AtomicU64,
@@ -31,7 +37,6 @@ struct Row {
 /// The busy time of all shards in a process. Clones share the values.
 #[derive(Clone)]
 pub struct BusyTime {
-    poll: PollMode,
     rows: Arc<[Row]>,
 }
 
@@ -44,9 +49,12 @@ impl std::fmt::Debug for BusyTime {
 impl BusyTime {
     /// Creates zeroed values for `shards` shards.
     pub(crate) fn new(shards: u16, poll: PollMode) -> BusyTime {
+        let row = |_| Row {
+            sums_poll_times: AtomicBool::new(poll != PollMode::Park),
+            ..Row::default()
+        };
         BusyTime {
-            poll,
-            rows: (0..shards).map(|_| Row::default()).collect(),
+            rows: (0..shards).map(row).collect(),
         }
     }
 
@@ -54,14 +62,16 @@ impl BusyTime {
         &self.rows[usize::from(shard.0)]
     }
 
-    /// Returns whether the shards sum their own poll times.
-    fn sums_poll_times(&self) -> bool {
-        self.poll != PollMode::Park
-    }
+    /// Changes to the measure of another poll mode. Only `shard` itself may call this.
+    pub(crate) fn set_poll_mode(&self, shard: ShardId, poll: PollMode) {
+        let row = self.row(shard);
+        let busy_nanos = nanos(self.of_shard(shard));
+        let idle_cpu_nanos = Clock::ThreadCpu.nanos().wrapping_sub(busy_nanos);
 
-    /// Returns the accumulator for poll times, if the shards sum them.
-    pub(crate) fn poll_accounting(&self) -> Option<BusyTime> {
-        self.sums_poll_times().then(|| self.clone())
+        row.nanos.store(busy_nanos, Ordering::Relaxed);
+        row.idle_cpu_nanos.store(idle_cpu_nanos, Ordering::Relaxed);
+        row.sums_poll_times
+            .store(poll != PollMode::Park, Ordering::Release);
     }
 
     /// Records that `shard` has started on the calling thread.
@@ -118,14 +128,24 @@ impl BusyTime {
     pub fn of_shard(&self, shard: ShardId) -> Duration {
         let row = self.row(shard);
         let thread = row.thread.load(Ordering::Acquire);
+        let sums_poll_times = row.sums_poll_times.load(Ordering::Acquire);
         let stored = Duration::from_nanos(row.nanos.load(Ordering::Relaxed));
-        if self.sums_poll_times() || thread == 0 {
+        if sums_poll_times || thread == 0 {
             return stored;
         }
 
         // If the thread has just exited, fall back to the stored value.
-        thread_cpu_time(thread).unwrap_or(stored)
+        let Some(cpu_time) = thread_cpu_time(thread) else {
+            return stored;
+        };
+        let idle_cpu_nanos = row.idle_cpu_nanos.load(Ordering::Relaxed);
+        Duration::from_nanos(nanos(cpu_time).wrapping_sub(idle_cpu_nanos))
     }
+}
+
+/// Adds the duration of a poll that did work to the current shard's busy time.
+pub(crate) fn add(worked_nanos: u64) {
+    context::with(|context| context.metrics.busy_time.add(context.id, worked_nanos));
 }
 
 /// Advances the current shard's heartbeat.
@@ -188,6 +208,29 @@ mod tests {
             worked,
             "busy time is frozen after exit"
         );
+    }
+
+    #[test]
+    fn busy_time_continues_after_a_change_of_the_poll_mode() {
+        let burn = || {
+            let began = Clock::ThreadCpu.nanos();
+            while Clock::ThreadCpu.nanos() - began < 50_000_000 {}
+        };
+        let busy_time = BusyTime::new(1, PollMode::Park);
+        busy_time.begin(ME);
+        burn();
+
+        busy_time.set_poll_mode(ME, PollMode::Spin);
+        let before_spinning = busy_time.of_shard(ME);
+        assert!(before_spinning >= Duration::from_millis(50));
+        burn();
+        assert_eq!(busy_time.of_shard(ME), before_spinning);
+
+        busy_time.set_poll_mode(ME, PollMode::Park);
+        let growth = busy_time.of_shard(ME) - before_spinning;
+        assert!(growth < Duration::from_millis(50), "spinning is not work");
+        burn();
+        assert!(busy_time.of_shard(ME) - before_spinning >= Duration::from_millis(50));
     }
 
     #[test]

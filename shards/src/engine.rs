@@ -41,6 +41,7 @@ pub(crate) mod memlock;
 mod napi;
 pub(crate) mod native;
 pub(crate) mod probe;
+mod receive_timestamp;
 mod scheduler;
 pub(crate) mod sockets;
 pub(crate) mod stall;

@@ -40,6 +40,7 @@ mod metrics;
 mod net;
 pub mod object_store;
 mod open_files;
+mod polling;
 mod probe;
 mod shutdown;
 pub mod sim;
@@ -57,8 +58,8 @@ pub use allocator::{
     trim_malloc_arenas,
 };
 pub use boot::{
-    BootError, Engine, KernelVersions, PollMode, Release, RunConfig, Running, ShardPanicked,
-    SkippedEngine, run,
+    BootError, Engine, KernelVersions, Release, RunConfig, Running, ShardPanicked, SkippedEngine,
+    run,
 };
 pub use buf::{
     Allocation, Arena, ArenaSlice, BLOCK_BYTES, BufferPool, DmaBuf, SharedBuf, allocation_of,
@@ -89,6 +90,7 @@ pub use mesh::*;
 pub use metrics::{ShardMetrics, metrics};
 pub use net::{Accepted, Listener, Stream, resolve};
 pub use open_files::{open_files_limit, raise_open_files};
+pub use polling::{PollStatus, set_poll_mode};
 pub use probe::{
     Space, locked_bytes_needed, probe_direct_io, probe_engine, probe_staging, space_of,
 };
@@ -99,7 +101,7 @@ pub use slow_requests::{
 };
 pub use staging::StagingMemory;
 pub use tailwater_mutant as mutant;
-pub use tailwater_shards_api::{ShardId, lower_thread_priority};
+pub use tailwater_shards_api::{PollMode, ShardId, lower_thread_priority};
 pub use task::{
     Task, TaskPanicked, caught_panics, poll_max, scheduling_delay, spawn, spawn_for, wake_after_io,
     yield_now,

@@ -6,12 +6,12 @@
 use std::sync::Arc;
 
 use crate::acknowledgements::AckLatencyStats;
-use crate::boot::PollMode;
 use crate::busy_time::BusyTime;
 use crate::context;
 use crate::counters::Counters;
 use crate::io_scheduler::IoDevices;
 use crate::latency::Latencies;
+use crate::polling::PollStatus;
 use crate::slow_requests::SlowRequestLog;
 
 /// All metrics of a process's shards. Clones share the underlying values.
@@ -25,6 +25,8 @@ pub struct ShardMetrics {
     pub slowest: SlowRequestLog,
     /// Each shard's busy time.
     pub busy_time: BusyTime,
+    /// Whether idle shards sleep or busy-poll.
+    pub poll: PollStatus,
     /// Durable acknowledgements counted against the latency target, if one is set.
     pub acknowledgements: AckLatencyStats,
     /// The storage devices' limits and use. Unlike the other values, all shards write to them.
@@ -33,12 +35,13 @@ pub struct ShardMetrics {
 
 impl ShardMetrics {
     /// Creates zeroed metrics for `shards` shards.
-    pub(crate) fn new(shards: u16, poll: PollMode) -> ShardMetrics {
+    pub(crate) fn new(shards: u16, poll: PollStatus) -> ShardMetrics {
         ShardMetrics {
             counters: Counters::new(shards),
             latencies: Latencies::new(shards),
             slowest: SlowRequestLog::new(shards),
-            busy_time: BusyTime::new(shards, poll),
+            busy_time: BusyTime::new(shards, poll.mode()),
+            poll,
             acknowledgements: AckLatencyStats::new(shards),
             io_devices: Arc::new(IoDevices::new(shards)),
         }

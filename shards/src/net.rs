@@ -11,22 +11,20 @@ use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::ops::Deref;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 
-use crate::context;
 use crate::engine::EngineHandle;
 use crate::engine::glommio::net as glommio;
 use crate::engine::native::net as native;
 use crate::sim::engine::net as sim;
+use crate::{Instant, context};
 
 /// The maximum size of one receive into an engine buffer, and of a send that is deferred to the
 /// next I/O poll. Equals the largest size in the small allocation cache.
 pub(crate) const SMALL_BYTES_MAX: usize = 2048;
 
-/// The most bytes that [`Stream::poll_append`] copies from a stack buffer, where an engine cannot
-/// avoid that.
+/// The most bytes that [`Stream::poll_append`] copies from a stack buffer in the simulator.
 const COPIED_BYTES_MAX: usize = 16 * 1024;
 
 /// Resolves a host to its addresses. DNS lookups run on a separate thread.
@@ -217,14 +215,7 @@ impl Stream {
 
         match &self.inner {
             StreamInner::Native(stream) => stream.poll_append(cx, buf, bytes_max),
-            StreamInner::Glommio(stream) => match stream.descriptor().try_append(buf, bytes_max) {
-                // glommio waits for a socket only as part of a read, so fall back to reading and
-                // copying.
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    self.poll_append_copy(cx, buf, bytes_max)
-                }
-                appended => Poll::Ready(appended),
-            },
+            StreamInner::Glommio(stream) => stream.poll_append(cx, buf, bytes_max),
             StreamInner::Sim(_) => self.poll_append_copy(cx, buf, bytes_max),
         }
     }
@@ -302,13 +293,14 @@ impl Stream {
         dispatch!(self, stream => stream.descriptor().unsent_bytes())
     }
 
-    /// Returns the time since the kernel last received data on this connection, accurate to one
-    /// tick (at most 10 ms). Always zero in the simulator.
-    pub fn since_last_receive(&self) -> io::Result<Duration> {
+    /// Returns when the kernel received the last bytes of the latest read. Earlier bytes of that
+    /// read may have arrived before. Only accepted sockets have this time, and no simulated ones.
+    #[inline]
+    pub fn last_arrival(&self) -> Option<Instant> {
         match &self.inner {
-            StreamInner::Glommio(stream) => stream.descriptor().since_last_receive(),
-            StreamInner::Native(stream) => stream.descriptor().since_last_receive(),
-            StreamInner::Sim(_) => Ok(Duration::ZERO),
+            StreamInner::Glommio(stream) => stream.last_arrival(),
+            StreamInner::Native(stream) => stream.last_arrival(),
+            StreamInner::Sim(_) => None,
         }
     }
 

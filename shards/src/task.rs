@@ -189,11 +189,11 @@ pub(crate) fn mark_idle_poll() {
 }
 
 /// Returns the current shard's poll mode. Simulated shards always park.
-pub(crate) fn poll_mode() -> crate::boot::PollMode {
+pub(crate) fn poll_mode() -> crate::PollMode {
     context::with(|context| match &context.engine {
         EngineHandle::Glommio(shard) => shard.poll_mode(),
         EngineHandle::Native(shard) => shard.poll_mode(),
-        EngineHandle::Sim(_) => crate::boot::PollMode::Park,
+        EngineHandle::Sim(_) => crate::PollMode::Park,
     })
 }
 

@@ -6,12 +6,14 @@
 
 mod affinity;
 pub mod object_store;
+mod poll_mode;
 mod priority;
 mod stage;
 
 use std::fmt;
 
 pub use affinity::usable_cpus;
+pub use poll_mode::PollMode;
 pub use priority::lower_thread_priority;
 pub use stage::Stage;
 

@@ -35,8 +35,7 @@ macro_rules! stages {
 }
 
 stages! {
-    /// Waiting in the socket until the shard read it. Only waits that are long enough to measure
-    /// are recorded.
+    /// Waiting in the socket, from the kernel's receive timestamp until the shard read the request.
     SocketQueue => "socket_queue",
     /// Receiving the request, from its length prefix to its last byte.
     Read => "read",

@@ -85,8 +85,6 @@ struct Inner {
     clients: Rc<ClientTasks>,
     /// The buffers that other threads have dropped, and that only this thread may free.
     free_list: Arc<RemoteFreeList>,
-    /// Whether the shard sleeps or busy-polls when idle.
-    poll_mode: crate::boot::PollMode,
     /// Number of file operations whose future was dropped before they completed. The executor owns
     /// their buffers until then.
     abandoned: Cell<u64>,
@@ -98,12 +96,7 @@ struct Inner {
 
 impl Shard {
     /// Creates the shard for the calling thread.
-    fn for_current_thread(
-        event_loop: Rc<EventLoop>,
-        tasks: Tasks,
-        blocking: Blocking,
-        poll_mode: crate::boot::PollMode,
-    ) -> Shard {
+    fn for_current_thread(event_loop: Rc<EventLoop>, tasks: Tasks, blocking: Blocking) -> Shard {
         Shard {
             inner: Rc::new(Inner {
                 event_loop,
@@ -112,7 +105,6 @@ impl Shard {
                 devices: Devices::default(),
                 clients: Rc::default(),
                 free_list: RemoteFreeList::for_current_thread(),
-                poll_mode,
                 abandoned: Cell::new(0),
                 in_flight: Cell::new(0),
                 is_embedded: Embedded::current().is_some(),
@@ -180,8 +172,14 @@ impl Shard {
     }
 
     /// Returns whether the shard sleeps or spins (busy-polls) when it is idle.
-    pub(crate) fn poll_mode(&self) -> crate::boot::PollMode {
-        self.inner.poll_mode
+    pub(crate) fn poll_mode(&self) -> crate::PollMode {
+        self.inner.event_loop.parker.poll.get()
+    }
+
+    pub(crate) fn set_poll_mode(&self, poll: crate::PollMode) {
+        let event_loop = &self.inner.event_loop;
+        event_loop.parker.poll.set(poll);
+        event_loop.stall_detector.set_poll_mode(poll);
     }
 
     /// Yields the CPU if a file operation is in flight. Fsyncs, and sometimes writes, run on an

@@ -78,11 +78,15 @@ struct Inner {
     /// The scheduling delay of the task being polled, if it is a client task.
     scheduling_delay_nanos: Cell<u64>,
     /// Whether the shard sleeps or busy-polls when idle.
-    poll: crate::PollMode,
+    poll: Cell<crate::PollMode>,
     spinning: AdaptiveSpin,
-    /// Whether the file I/O workers run on this shard's CPU, so that the shard must sleep to let
-    /// them run.
-    shares_with_workers: bool,
+    /// The CPU that the shard is pinned to, if any.
+    cpu: Option<usize>,
+    /// Whether the threads that perform blocking file I/O (the *workers*) are bound to the shard's
+    /// CPU. Only a pinned shard that busy-polls binds them. Unbound, a worker could wait several
+    /// milliseconds behind another spinning thread. On the shard's own CPU it need not wait,
+    /// because the shard stops spinning and sleeps whenever a worker may need to run.
+    shares_with_workers: Cell<bool>,
 }
 
 impl Shard {
@@ -138,7 +142,20 @@ impl Shard {
     }
 
     pub(crate) fn poll_mode(&self) -> crate::PollMode {
-        self.inner.poll
+        self.inner.poll.get()
+    }
+
+    /// Changes the poll mode, and moves the file I/O workers as it requires.
+    pub(crate) fn set_poll_mode(&self, poll: crate::PollMode) {
+        let inner = &self.inner;
+        inner.poll.set(poll);
+        inner.stall_detector.set_poll_mode(poll);
+
+        let workers_cpu = inner.cpu.filter(|_| poll != crate::PollMode::Park);
+        if workers_cpu.is_some() != inner.shares_with_workers.get() {
+            let is_bound = inner.operations.kernel().bind_workers(workers_cpu);
+            inner.shares_with_workers.set(is_bound);
+        }
     }
 
     /// Returns whether a task may busy-poll. It may not while an I/O worker may need this CPU.

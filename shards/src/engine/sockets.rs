@@ -3,16 +3,18 @@
 
 use std::ffi::c_int;
 use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
 use std::net::SocketAddr;
 use std::ops::Deref;
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
-use std::time::Duration;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::net::{
     AddressFamily, SendAncillaryBuffer, SendFlags, SocketFlags, SocketType, ipproto, sockopt,
 };
 use smallvec::SmallVec;
+
+use super::receive_timestamp::{self, Received};
 
 /// The listen backlog. The kernel caps it at net.core.somaxconn.
 const BACKLOG: i32 = 1024;
@@ -50,6 +52,10 @@ pub(crate) fn listen(addr: SocketAddr, flags: SocketFlags) -> io::Result<(OwnedF
     let socket = tcp(addr, flags)?;
     // A restart must not wait for the old connections' TIME_WAIT.
     sockopt::set_socket_reuseaddr(&socket, true)?;
+    // The timestamps serve only the metrics, so a sandbox that lacks them is no reason to fail.
+    if let Err(error) = receive_timestamp::enable(socket.as_fd()) {
+        tracing::warn!(%error, "no receive timestamps; latencies omit the wait in the socket");
+    }
     rustix::net::bind(&socket, &addr)?;
     rustix::net::listen(&socket, BACKLOG)?;
     let local = SocketAddr::try_from(rustix::net::getsockname(&socket)?)?;
@@ -78,21 +84,6 @@ impl Descriptor<'_> {
         Ok(usize::try_from(count).unwrap_or(0))
     }
 
-    pub(crate) fn since_last_receive(self) -> io::Result<Duration> {
-        // SAFETY: `tcp_info` consists of integers.
-        let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
-        let mut len = size_of_val(&info) as libc::socklen_t;
-        let fd = self.0.as_raw_fd();
-        let value = (&raw mut info).cast();
-        // SAFETY: the call writes at most `len` bytes to `info`.
-        let status =
-            unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, value, &raw mut len) };
-        if status != 0 {
-            return Err(io::Error::last_os_error());
-        }
-        Ok(Duration::from_millis(info.tcpi_last_data_recv.into()))
-    }
-
     /// Returns whether the peer has closed its side or the connection is broken. Earlier data may
     /// still be unread.
     pub(crate) fn peer_has_closed(self) -> io::Result<bool> {
@@ -104,24 +95,21 @@ impl Descriptor<'_> {
     }
 
     /// Receives the bytes that have arrived, without blocking.
-    pub(crate) fn try_read(self, buf: &mut [u8]) -> io::Result<usize> {
-        let flags = rustix::net::RecvFlags::DONTWAIT;
-        let (count, _) = rustix::io::retry_on_intr(|| rustix::net::recv(self.0, &mut *buf, flags))?;
-        Ok(count)
+    #[inline]
+    pub(super) fn try_read(self, buf: &mut [u8]) -> io::Result<Received> {
+        // SAFETY: the two slices have the same layout, and `receive` writes only initialized bytes.
+        let buf = unsafe { &mut *(std::ptr::from_mut(buf) as *mut [MaybeUninit<u8>]) };
+        receive_timestamp::receive(self.0, buf)
     }
 
     /// Appends up to `bytes_max` of the bytes that have arrived to the spare capacity of `buf`,
     /// without blocking.
-    pub(crate) fn try_append(self, buf: &mut Vec<u8>, bytes_max: usize) -> io::Result<usize> {
+    pub(super) fn try_append(self, buf: &mut Vec<u8>, bytes_max: usize) -> io::Result<Received> {
         let spare = &mut buf.spare_capacity_mut()[..bytes_max];
-        let count = rustix::io::retry_on_intr(|| {
-            let flags = rustix::net::RecvFlags::DONTWAIT;
-            let ((filled, _), _) = rustix::net::recv(self.0, &mut *spare, flags)?;
-            Ok(filled.len())
-        })?;
-        // SAFETY: `recv` has initialized the first `count` bytes of the spare capacity.
-        unsafe { buf.set_len(buf.len() + count) };
-        Ok(count)
+        let received = receive_timestamp::receive(self.0, spare)?;
+        // SAFETY: the receive has initialized that many bytes of the spare capacity.
+        unsafe { buf.set_len(buf.len() + received.bytes) };
+        Ok(received)
     }
 
     /// Sends as many bytes as fit in the socket buffer, without blocking.

@@ -13,8 +13,8 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use super::host::{self, Clock};
-use crate::busy_time::{self, BusyTime};
 use crate::counters::{Counter, count};
+use crate::{PollMode, busy_time};
 
 /// A poll longer than this counts as a stall. Everything else on the shard waits for it, including
 /// other connections' acknowledgements.
@@ -58,19 +58,22 @@ pub(crate) struct StallDetector {
     logged: Cell<u32>,
     /// Stalls not logged since the last log line.
     suppressed: Cell<u64>,
-    /// The accumulator for poll times. Set only on busy-polling shards.
-    busy_time: Option<BusyTime>,
+    /// Whether the shard busy-polls, and so adds its poll times to its busy time.
+    is_busy_polling: Cell<bool>,
     /// Whether the current poll found nothing to do.
     is_idle_poll: Cell<bool>,
 }
 
 impl StallDetector {
-    /// Creates a detector. If `busy_time` is given, poll times are added to it.
-    pub(super) fn new(busy_time: Option<BusyTime>) -> StallDetector {
-        StallDetector {
-            busy_time,
-            ..StallDetector::default()
-        }
+    /// Creates the detector of a shard that starts in the mode `poll`.
+    pub(super) fn new(poll: PollMode) -> StallDetector {
+        let detector = StallDetector::default();
+        detector.set_poll_mode(poll);
+        detector
+    }
+
+    pub(super) fn set_poll_mode(&self, poll: PollMode) {
+        self.is_busy_polling.set(poll != PollMode::Park);
     }
 
     /// Marks the start of task polling after an I/O poll or a sleep. Returns the current time.
@@ -81,7 +84,7 @@ impl StallDetector {
         let idle = now.saturating_sub(self.last_poll_end_nanos.replace(now));
         let mut sample = self.sample.get();
         sample.idle_nanos += idle;
-        if self.busy_time.is_none() {
+        if !self.is_busy_polling.get() {
             sample.slept_nanos += idle.saturating_sub(KERNEL_WORK_NANOS);
         }
         self.sample.set(sample);
@@ -122,8 +125,8 @@ impl StallDetector {
 
     /// Adds `nanos` to the shard's busy time.
     pub(super) fn add_busy_time(&self, nanos: u64) {
-        if let Some(busy_time) = &self.busy_time {
-            busy_time.add(crate::context::shard(), nanos);
+        if self.is_busy_polling.get() {
+            busy_time::add(nanos);
         }
     }
 

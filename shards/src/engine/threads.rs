@@ -18,12 +18,13 @@ use futures_util::future::LocalBoxFuture;
 
 use super::{EngineHandle, probe};
 use crate::ShardId;
-use crate::boot::{BootError, PollMode, RunConfig, ShardPanicked};
+use crate::boot::{BootError, RunConfig, ShardPanicked};
 use crate::context::ShardContext;
 use crate::embedded::{self, Embedded, Failure};
 use crate::memory_dir::TmpfsQuota;
 use crate::metrics::ShardMetrics;
 use crate::task::{TaskPanicked, panic_message};
+use crate::{PollMode, PollStatus};
 
 /// The main function of each shard. Type-erased, so that each engine is compiled only once.
 pub(crate) type Main = Arc<dyn Fn(ShardId) -> LocalBoxFuture<'static, ()> + Send + Sync>;
@@ -74,7 +75,7 @@ impl Running {
         let mut threads = Vec::with_capacity(cfg.cpus.len());
         let mut first_error = None;
         let shard_count = u16::try_from(cfg.cpus.len()).expect("checked by `run`");
-        let metrics = ShardMetrics::new(shard_count, cfg.poll);
+        let metrics = ShardMetrics::new(shard_count, PollStatus::new(cfg));
         let embedded = cfg.is_embedded.then(Embedded::default);
 
         // Spawn the threads, and stop at the first that cannot be spawned.

@@ -17,8 +17,8 @@ use crate::{Instant, PollMode, now, task};
 const POLLS_PER_IO_POLL: u32 = 64;
 
 /// The busy-polling state of the drain task.
+#[derive(Default)]
 pub(super) struct BusyPoll {
-    poll: PollMode,
     /// Ring polls since the last known I/O poll.
     polls: u32,
     /// Whether a message has arrived since the last empty poll.
@@ -29,16 +29,6 @@ pub(super) struct BusyPoll {
 }
 
 impl BusyPoll {
-    /// Creates the state for the current shard's poll mode.
-    pub(super) fn for_current_thread() -> BusyPoll {
-        BusyPoll {
-            poll: task::poll_mode(),
-            polls: 0,
-            had_activity: false,
-            until: None,
-        }
-    }
-
     /// Records that messages arrived.
     pub(super) fn record_activity(&mut self) {
         self.had_activity = true;
@@ -47,8 +37,7 @@ impl BusyPoll {
     /// Handles an empty poll. Returns true if the task has been rescheduled to poll again, and
     /// false if it should sleep.
     pub(super) fn poll_again(&mut self, cx: &mut Context<'_>) -> bool {
-        let poll = self.poll;
-        match poll {
+        match task::poll_mode() {
             PollMode::Park => return false,
             PollMode::Adaptive { spin } if !self.is_time_left(spin) => return false,
             PollMode::Adaptive { .. } | PollMode::Spin => {}

@@ -45,7 +45,7 @@ impl<Q, A> Drain<Q, A> {
     pub(super) fn new(endpoint: Rc<Endpoint<Q, A>>) -> Drain<Q, A> {
         Drain {
             endpoint,
-            busy_poll: BusyPoll::for_current_thread(),
+            busy_poll: BusyPoll::default(),
             last_sender: None,
         }
     }

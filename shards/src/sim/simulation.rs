@@ -133,7 +133,11 @@ impl Simulation {
             panics_expected: false,
             panics: 0,
         };
-        simulation.add_shard(CLIENT_SHARD, 1, ShardMetrics::new(1, crate::PollMode::Park));
+        simulation.add_shard(
+            CLIENT_SHARD,
+            1,
+            ShardMetrics::new(1, crate::PollStatus::default()),
+        );
         simulation
     }
 
@@ -200,7 +204,7 @@ impl Simulation {
             .world(|world| world.processes.insert(process, state));
         self.mains.insert(process, (0..shards).collect());
 
-        let metrics = ShardMetrics::new(shards, crate::PollMode::Park);
+        let metrics = ShardMetrics::new(shards, crate::PollStatus::default());
         for shard in 0..shards {
             let key = ShardKey { process, shard };
             self.add_shard(key, shards, metrics.clone());

@@ -57,21 +57,38 @@ fn sleeps() -> u64 {
     count.parse().unwrap()
 }
 
-/// Returns how often an idle shard's thread sleeps while waiting for 20 timers.
+/// Returns how often the shard's thread sleeps while waiting for 20 timers.
+async fn sleeps_during_timers() -> u64 {
+    let before = sleeps();
+    for _ in 0..20 {
+        shards::sleep(Duration::from_millis(1)).await;
+    }
+    sleeps() - before
+}
+
+/// Returns how often a shard that starts in the mode `poll` sleeps while it is idle.
 fn sleeps_while_idle(poll: PollMode) -> u64 {
     let (reported, hear) = std::sync::mpsc::channel();
     on_polling_shards(1, poll, move |_| {
         let reported = reported.clone();
-        async move {
-            let before = sleeps();
-            for _ in 0..20 {
-                shards::sleep(Duration::from_millis(1)).await;
-            }
-            reported.send(sleeps() - before).unwrap();
-        }
+        async move { reported.send(sleeps_during_timers().await).unwrap() }
     })
     .unwrap();
     hear.recv().unwrap()
+}
+
+#[test]
+fn running_shard_changes_its_poll_mode() {
+    on_polling_shards(1, PollMode::Park, |_| async {
+        for poll in [PollMode::Spin, PollMode::Park, PollMode::Spin] {
+            shards::set_poll_mode(poll);
+            assert_eq!(shards::metrics().poll.mode(), poll);
+
+            let count = sleeps_during_timers().await;
+            assert_eq!(count >= 5, poll == PollMode::Park, "{poll:?}: {count}");
+        }
+    })
+    .unwrap();
 }
 
 #[test]

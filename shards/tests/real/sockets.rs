@@ -1,13 +1,14 @@
 //! Tests of sockets over loopback.
 
 use std::future::poll_fn;
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use tailwater_shards::{self as shards, Accepted, Listener, ShardId, Shutdown, Stream};
 
 use super::support::{forbid, on_shards};
@@ -30,6 +31,39 @@ async fn read_exact(stream: &Stream, mut buf: &mut [u8]) {
         assert_ne!(count, 0, "closed early");
         buf = &mut buf[count..];
     }
+}
+
+#[test]
+fn read_reports_when_the_kernel_received_its_bytes() {
+    const PAUSE: Duration = Duration::from_millis(3);
+    on_shards(1, |_| async {
+        let listener = Listener::bind(ANY_PORT).unwrap();
+        let mut client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        client.set_nodelay(true).unwrap();
+        let server = listener.accept().await.unwrap().into_stream().unwrap();
+
+        // The kernel turns its timestamps on in the background.
+        while server.last_arrival().is_none() {
+            client.write_all(&[0]).unwrap();
+            read_exact(&server, &mut [0]).await;
+        }
+
+        for bytes in [10, 10, 5_000, 10] {
+            // Begin to wait, so that an engine that receives in the background does so.
+            let mut buf = vec![0; bytes];
+            assert!(server.read(&mut buf).now_or_never().is_none());
+
+            let before_send = shards::now();
+            std::thread::sleep(PAUSE);
+            client.write_all(&buf).unwrap();
+            std::thread::sleep(PAUSE * 10);
+
+            read_exact(&server, &mut buf).await;
+            let arrival = server.last_arrival().unwrap();
+            assert!(arrival > before_send && arrival.elapsed() > PAUSE);
+        }
+    })
+    .unwrap();
 }
 
 #[test]

@@ -272,6 +272,7 @@ impl Broker {
         let shard = mesh.shard();
         let shards = mesh.shards();
         let image = Arc::new(recovered.metadata.image().clone());
+        tailwater_shards::set_poll_mode(image.settings().poll);
         let fetches = Fetches::new(image.settings().fetch_sessions_max, shard, shards);
         let context = ReplicaContext::new(config.nodes.id(shard), image.clone());
         let partitions = PartitionTable::new(context.clone(), config.is_cluster_node);

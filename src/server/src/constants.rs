@@ -331,9 +331,9 @@ pub fn cluster_file_descriptors(shards: usize) -> usize {
     PREAMBLES_PENDING_MAX + 2 * shards * peer_unauthenticated_per_shard(shards)
 }
 
-/// The shortest time that a request can be measured to have waited unread in its socket. The
-/// kernel's clock is too coarse for shorter waits.
-pub(crate) const SOCKET_WAIT_MIN: Duration = Duration::from_millis(20);
+/// The interval of the timer that detects pauses of a shard with producers, and the shortest pause
+/// that it reports.
+pub(crate) const SHARD_PAUSE_MIN: Duration = Duration::from_millis(20);
 
 /// The longest time for which a connection holds its next request back in order to migrate. If its
 /// earlier requests take longer, it stays on its shard.

@@ -16,7 +16,9 @@ import pytest
 
 from system.harness.cluster import StableCluster, Standalone
 from system.harness.metrics import Scrape
+from system.harness.node import APIS
 from system.harness.process import CHILD
+from system.harness.protocol import Connection
 
 KERNEL = tuple(map(int, os.uname().release.split(".")[:2]))
 UNBATCHED = {"batch.num.messages": 1, "linger.ms": 0, "enable.idempotence": False}
@@ -36,6 +38,12 @@ def findings(node, api="Produce"):
 
 def wait_for(broker, cause):
     return broker.wait(f"the diagnosis includes {cause}", lambda: findings(broker.node).get(cause))
+
+
+def shard_thread(broker):
+    """Returns the directory in /proc of the thread of shard 0."""
+    tasks = Path(f"/proc/{broker.node.process.pid}/task").iterdir()
+    return next(task for task in tasks if (task / "comm").read_text() == "shard-0\n")
 
 
 @contextlib.contextmanager
@@ -144,6 +152,32 @@ def test_pause(broker, engine):
 
 
 @pytest.mark.parametrize("engine", ["uring", "glommio", "epoll"])
+def test_short_wait_in_the_socket_is_counted_exactly(broker, engine):
+    """The broker is stopped while a request arrives, so the wait lies between two times that the client knows."""
+    broker.node.engine = engine
+    broker.start()
+
+    shard = shard_thread(broker)
+
+    def socket_wait_s():
+        return Scrape(broker.node.admin).values("request_stage_seconds_sum", api="Fetch", stage="socket_queue")
+
+    with contextlib.closing(Connection(broker.node.address, APIS)) as connection:
+        with broker.node.paused():
+            broker.wait("the shard has stopped", lambda: "\nState:\tT" in (shard / "status").read_text())
+            before_send = time.monotonic()
+            connection.start(1, 4, {"replica_id": -1, "max_wait_ms": 0, "topics": []})
+            after_send = time.monotonic()
+            time.sleep(0.015)
+            at_least = time.monotonic() - after_send
+        connection.receive()
+        at_most = time.monotonic() - before_send
+
+    [wait] = broker.wait("the metrics have the request", socket_wait_s)
+    assert at_least - 0.0002 <= wait <= at_most
+
+
+@pytest.mark.parametrize("engine", ["uring", "glommio", "epoll"])
 def test_pause_while_a_client_keeps_sending(broker, engine):
     broker.node.engine = engine
     broker.start()
@@ -171,12 +205,7 @@ def test_idle_consumer(broker):
 
 def test_busy_process_on_the_cpu_of_a_shard(broker):
     broker.start()
-    [shard] = [
-        task
-        for task in Path(f"/proc/{broker.node.process.pid}/task").iterdir()
-        if (task / "comm").read_text() == "shard-0\n"
-    ][:1]
-    cpu = (shard / "status").read_text().split("Cpus_allowed_list:")[1].split()[0]
+    cpu = (shard_thread(broker) / "status").read_text().split("Cpus_allowed_list:")[1].split()[0]
     with flood(broker, 10), running("taskset", "-c", cpu, "sh", "-c", "while :; do :; done"):
         assert "shard 0" in wait_for(broker, "shard_preempted")
 

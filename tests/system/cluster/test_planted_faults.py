@@ -23,6 +23,7 @@ import pytest
 from system.harness.batches import batch
 from system.harness.cluster import StableCluster, Standalone
 from system.harness.host import Cgroup, LoopVolume
+from system.harness.metrics import Scrape
 from system.harness.node import APIS
 from system.harness.process import CHILD
 from system.harness.protocol import Connection
@@ -282,13 +283,7 @@ FAULTS = [
     IOPS_LIMIT,
     Fault("cgroup bandwidth", cgroup_limit("wbps", 256 << 10), "cgroup_io_limit", "writes .* 256 KiB/s", DISK),
     WRITER,
-    Fault(
-        "other reader",
-        neighbour("preadv", 64 * MIB, hidden_limit("rbps", 4096 * MIB)),
-        "disk_shared",
-        "another process",
-        DISK,
-    ),
+    Fault("other reader", neighbour("preadv", 64 * MIB, hidden_limit("rbps", 4096 * MIB)), "disk_shared", "another"),
     Fault("volume IOPS", hidden_limit("wiops", 20), "disk_iops disk_slow", "data volume", DISK),
     Fault("volume bandwidth", hidden_limit("wbps", 256 << 10), "disk_bandwidth disk_slow", "data volume", DISK),
     CPU_QUOTA,
@@ -324,6 +319,18 @@ def test_limits_that_are_not_reached_are_no_cause(site):
             for each in site.cluster.running():
                 assert not site.causes(each) & {"cgroup_io_limit", "cpu_quota", "disk_shared", "disk_full", "quota"}
         site.wait_until_healthy()
+
+
+def test_scheduler_finds_the_limit_of_a_cgroup(site):
+    node = site.leader
+    site.wait_until_healthy()
+
+    def has_limit():
+        [limit] = Scrape(node.admin).values("io_rate_limit", volume="data", resource="operations")
+        return 25 <= limit <= 110
+
+    with IOPS_LIMIT.plant(site, node):
+        site.cluster.wait("the scheduler has estimated the limit", has_limit)
 
 
 def test_topic_and_client_can_be_selected(site):

@@ -55,6 +55,43 @@ def test_info_and_metrics_show_the_runtime(started):
         assert Scrape(broker.url("admin").removeprefix("http://")).values("shard_cpu") == []
 
 
+@pytest.mark.parametrize("engine", ["glommio", "uring", "epoll"])
+def test_poll_mode_changes_at_run_time(own_broker, engine):
+    own_broker.node.engine, own_broker.node.shards = engine, 1
+    broker = own_broker.start("--spin-us", 75)
+
+    def wait_for(poll, spin_us):
+        def is_shown():
+            [row] = broker.cli.rows("info")
+            return (row["poll"], row["spin_us"]) == (poll, spin_us)
+
+        wait_until(f"the broker polls in the mode {poll}", is_shown)
+        broker.cli.run("produce", "polled", poll)
+
+    for key, poll, spin_us in (
+        ("shard.poll.mode=spin", "spin", None),
+        ("shard.poll.mode=adaptive", "adaptive", 75),
+        ("shard.spin.us=200", "adaptive", 200),
+    ):
+        broker.cli.run("configs", "set", key)
+        wait_for(poll, spin_us)
+    broker.cli.run("configs", "set", "shard.poll.mode=sleep", status=1, says="park, adaptive, spin")
+
+    # The dynamic values outlast a restart, and the flags apply again without them.
+    broker.restart()
+    wait_for("adaptive", 200)
+    broker.cli.run("configs", "unset", "shard.poll.mode")
+    wait_for("park", None)
+
+
+def test_shards_that_share_a_cpu_do_not_change_to_spinning(started):
+    with started(*SERVE, "--log-format", "json", "--shards", 2, "--cpus", max(os.sched_getaffinity(0))) as broker:
+        broker.cli().run("configs", "set", "shard.poll.mode=spin")
+        [warning] = wait_until("the broker has warned", lambda: broker.events("cannot spin"))
+        assert warning["reason"] == "there are more shards than CPUs"
+        assert broker.cli().rows("info")[0]["poll"] == "park"
+
+
 def test_check_disk_is_critical_at_the_reserve(own_broker):
     own_broker.disk_reserve = "1000000GiB"
     cli = own_broker.start().cli

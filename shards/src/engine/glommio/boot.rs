@@ -207,13 +207,13 @@ fn make_shard(thread: &ShardThread, usable_cpus: &[usize]) -> io::Result<(LocalE
     let created = ExecutorWithRings::create(|| make_executor(thread.cpu))?;
     let signal = Arc::new(WakeSignal::new()?);
     let parker = Parker::new(&created.rings(), Arc::clone(&signal), thread.poll)?;
-    let stall_detector = StallDetector::new(thread.metrics.busy_time.poll_accounting());
+    let stall_detector = StallDetector::new(thread.poll);
     let event_loop = Rc::new(EventLoop::new(parker, stall_detector));
 
     // Add the table of tasks, and the helper thread for blocking calls, which may use any CPU.
     let tasks = Tasks::for_current_thread(Rc::clone(&event_loop), signal);
     let blocking = Blocking::new(cpu_set(usable_cpus.iter().copied()));
-    let shard = Shard::for_current_thread(event_loop, tasks, blocking, thread.poll);
+    let shard = Shard::for_current_thread(event_loop, tasks, blocking);
     Ok((created.executor, shard))
 }
 

@@ -1,8 +1,8 @@
-//! TCP sockets on glommio, with added vectored writes.
+//! TCP sockets on glommio.
 //!
-//! Reads and readiness waits use glommio. Writes call `sendmsg` on the descriptor, because glommio
-//! lacks it. A [`Listener`] has an *acceptor* task, which accepts connections and queues them for
-//! callers of `accept`.
+//! Readiness waits use glommio. Reads and writes call `recvmsg` and `sendmsg` on the descriptor,
+//! because glommio has neither receive timestamps nor vectored writes. A [`Listener`] has an
+//! *acceptor* task, which accepts connections and queues them for callers of `accept`.
 //!
 //! Every call into glommio that may queue an io_uring request is reported to the *parker*
 //! (`note_request`, `noting_requests`). The parker puts an idle shard to sleep, and must not do so
@@ -19,7 +19,9 @@ use std::ops::Deref;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd};
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::Duration;
 
 use futures_util::io::{AsyncRead, AsyncWrite};
@@ -28,10 +30,11 @@ use rustix::io::Errno;
 use rustix::net::{Shutdown, SocketFlags, sockopt};
 
 use super::{Shard, TaskHandle, parker, to_io_error};
+use crate::engine::receive_timestamp::Received;
 use crate::engine::sockets::{self, Descriptor};
 use crate::sync::Notify;
 use crate::task::{CatchPanic, TaskPanicked};
-use crate::time::Sleep;
+use crate::time::{Instant, Sleep};
 
 /// The maximum bytes passed to the glommio write that waits for buffer space. Small, because that
 /// write is not vectored.
@@ -159,7 +162,7 @@ impl Accepted {
     }
 
     pub(crate) fn try_read(&self, buf: &mut [u8]) -> io::Result<usize> {
-        Descriptor(self.socket.as_fd()).try_read(buf)
+        Ok(Descriptor(self.socket.as_fd()).try_read(buf)?.bytes)
     }
 
     pub(crate) fn into_stream(self) -> io::Result<Stream> {
@@ -170,8 +173,39 @@ impl Accepted {
     }
 }
 
+/// The waker that glommio gets for a read. It tells a wakeup for data from the task's other
+/// wakeups, so that a reader makes no system call in vain.
+struct ReadWaker {
+    /// Whether the socket may have data.
+    is_readable: AtomicBool,
+    /// The waker of the reading task. Only the shard's thread locks it.
+    task: Mutex<Waker>,
+}
+
+impl ReadWaker {
+    fn task(&self) -> MutexGuard<'_, Waker> {
+        self.task.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Wake for ReadWaker {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        self.is_readable.store(true, Ordering::Relaxed);
+        self.task().wake_by_ref();
+    }
+}
+
 pub(crate) struct Stream {
     stream: RefCell<TcpStream>,
+    reader: Arc<ReadWaker>,
+    /// `reader` as a waker.
+    reader_waker: Waker,
+    /// When the last bytes that were read had arrived.
+    last_arrival: Cell<Option<Instant>>,
     /// The timer of a write that waits for a half-closed peer.
     retry_timer: RefCell<Option<Sleep>>,
     /// Whether the connection continues on another descriptor.
@@ -182,8 +216,15 @@ impl Stream {
     fn new(stream: TcpStream) -> Stream {
         // glommio may start to wait for data at once.
         parker::note_request();
+        let reader = Arc::new(ReadWaker {
+            is_readable: AtomicBool::new(true),
+            task: Mutex::new(Waker::noop().clone()),
+        });
         Stream {
             stream: RefCell::new(stream),
+            reader_waker: Waker::from(Arc::clone(&reader)),
+            reader,
+            last_arrival: Cell::new(None),
             retry_timer: RefCell::new(None),
             is_detached: Cell::new(false),
         }
@@ -209,8 +250,63 @@ impl Stream {
         if buf.is_empty() {
             return Poll::Ready(Ok(0));
         }
+        self.poll_receive(cx, buf.len(), |socket| socket.try_read(buf))
+    }
+
+    pub(crate) fn poll_append(
+        &self,
+        cx: &mut Context<'_>,
+        buf: &mut Vec<u8>,
+        bytes_max: usize,
+    ) -> Poll<io::Result<usize>> {
+        self.poll_receive(cx, bytes_max, |socket| socket.try_append(buf, bytes_max))
+    }
+
+    /// Waits for data, and then calls `receive`, which takes up to `bytes_max` bytes.
+    #[inline]
+    fn poll_receive(
+        &self,
+        cx: &Context<'_>,
+        bytes_max: usize,
+        mut receive: impl FnMut(Descriptor<'_>) -> io::Result<Received>,
+    ) -> Poll<io::Result<usize>> {
+        let is_readable = &self.reader.is_readable;
+        loop {
+            if !is_readable.load(Ordering::Relaxed) {
+                ready!(self.poll_readable(cx))?;
+            }
+
+            match receive(self.descriptor()) {
+                Ok(received) => {
+                    // A short read has emptied the socket.
+                    is_readable.store(received.bytes == bytes_max, Ordering::Relaxed);
+                    self.last_arrival.set(received.arrival);
+                    return Poll::Ready(Ok(received.bytes));
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    is_readable.store(false, Ordering::Relaxed);
+                }
+                Err(error) => return Poll::Ready(Err(error)),
+            }
+        }
+    }
+
+    /// Returns `Ready` once the socket has data or has ended.
+    ///
+    /// glommio waits for a socket only as part of a read. A read of no bytes waits like any other,
+    /// and leaves the data in the socket.
+    fn poll_readable(&self, cx: &Context<'_>) -> Poll<io::Result<()>> {
+        self.reader.task().clone_from(cx.waker());
         parker::note_request();
-        Pin::new(&mut *self.stream.borrow_mut()).poll_read(cx, buf)
+
+        let mut stream = self.stream.borrow_mut();
+        let mut reader_cx = Context::from_waker(&self.reader_waker);
+        let read = Pin::new(&mut *stream).poll_read(&mut reader_cx, &mut []);
+        read.map_ok(drop)
+    }
+
+    pub(crate) fn last_arrival(&self) -> Option<Instant> {
+        self.last_arrival.get()
     }
 
     pub(crate) fn poll_write_vectored(

@@ -30,7 +30,7 @@ use std::time::Duration;
 use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
 
 use super::rings::RING_DEPTH;
-use crate::boot::PollMode;
+use crate::PollMode;
 use crate::engine::timers::Timers;
 use crate::engine::wake_signal::WakeSignal;
 use crate::engine::{epoll_wait, host};
@@ -95,7 +95,7 @@ pub(super) struct Parker {
     /// The event buffer. Which descriptor was ready does not matter.
     events: RefCell<Vec<Event>>,
     signal: Arc<WakeSignal>,
-    poll: PollMode,
+    pub(super) poll: Cell<PollMode>,
     /// The number of live [`StayAwake`] guards.
     stay_awake: Cell<usize>,
 }
@@ -124,7 +124,7 @@ impl Parker {
             epoll,
             events: RefCell::new(Vec::with_capacity(rings.len() + 1)),
             signal,
-            poll,
+            poll: Cell::new(poll),
             stay_awake: Cell::new(0),
         })
     }
@@ -146,7 +146,7 @@ impl Parker {
             return;
         }
 
-        let spin = match self.poll {
+        let spin = match self.poll.get() {
             PollMode::Park => return self.sleep(timers),
             PollMode::Adaptive { spin } => spin,
             PollMode::Spin => Duration::MAX,

@@ -23,7 +23,7 @@ use super::kernel::{Kernel, epoll};
 use super::operations::OpTable;
 use super::queue::RunQueue;
 use super::{Inner, Shard};
-use crate::boot::{BootError, Engine, PollMode, RunConfig};
+use crate::boot::{BootError, Engine, RunConfig};
 use crate::buf::remote_free::RemoteFreeList;
 use crate::cpus::{cpu_set, pin, usable_cpus};
 use crate::embedded::run_main;
@@ -60,16 +60,6 @@ impl Prepared {
     }
 }
 
-/// A newly created I/O backend.
-struct Backend {
-    kernel: Kernel,
-    /// Whether the threads that perform blocking file I/O (the *workers*) are bound to the shard's
-    /// CPU. Only a pinned shard that busy-polls binds them. Unbound, a worker could wait several
-    /// milliseconds behind another spinning thread. On the shard's own CPU it need not wait,
-    /// because the shard stops spinning and sleeps whenever a worker may need to run.
-    shares_with_workers: bool,
-}
-
 impl ThreadEngine for Uring {
     type Prepared = Prepared;
 
@@ -89,14 +79,7 @@ impl ThreadEngine for Uring {
             if let Some(busy_poll_us) = thread.napi_busy_poll_us {
                 napi::enable_for_ring(uring.as_raw_fd(), busy_poll_us)?;
             }
-
-            // See `Backend::shares_with_workers` for when and why the workers are bound.
-            let shares_with_workers = thread.poll != PollMode::Park
-                && thread.cpu.is_some_and(|cpu| bind_workers(&uring, cpu));
-            Ok(Backend {
-                kernel: Kernel::Uring(Ring::new(uring, Arc::clone(queue))),
-                shares_with_workers,
-            })
+            Ok(Kernel::Uring(Ring::new(uring, Arc::clone(queue))))
         });
 
         // io_uring reports an exhausted RLIMIT_MEMLOCK as ENOMEM.
@@ -120,23 +103,13 @@ impl ThreadEngine for Epoll {
         prepared: Arc<Prepared>,
         main: &Main,
     ) -> Result<(), TaskPanicked> {
-        // Choose the CPUs of the workers; see `Backend::shares_with_workers`.
-        let shares_with_workers = thread.poll != PollMode::Park && thread.cpu.is_some();
-        let cpus = if shares_with_workers {
-            cpu_set(thread.cpu)
-        } else {
-            cpu_set(prepared.usable_cpus.iter().copied())
-        };
-
+        let cpus = cpu_set(prepared.usable_cpus.iter().copied());
         let shard = Shard::for_current_thread(thread, &prepared, |queue| {
             let epoll = epoll::Epoll::new(Arc::clone(queue), cpus)?;
             if let Some(busy_poll_us) = thread.napi_busy_poll_us {
                 epoll.enable_napi(busy_poll_us)?;
             }
-            Ok(Backend {
-                kernel: Kernel::Epoll(epoll),
-                shares_with_workers,
-            })
+            Ok(Kernel::Epoll(epoll))
         });
         let shard = shard.map_err(|error| thread.startup_error(error.to_string()));
         run_shard(thread, shard, main)
@@ -183,7 +156,7 @@ impl Shard {
     fn for_current_thread(
         thread: &ShardThread,
         prepared: &Prepared,
-        make_kernel: impl FnOnce(&Arc<RunQueue>) -> io::Result<Backend>,
+        make_kernel: impl FnOnce(&Arc<RunQueue>) -> io::Result<Kernel>,
     ) -> io::Result<Shard> {
         // Set the origin of the process's monotonic clock, before the timers below read that clock.
         host::begin();
@@ -192,11 +165,8 @@ impl Shard {
         }
 
         let queue = RunQueue::for_current_thread()?;
-        let Backend {
-            kernel,
-            shares_with_workers,
-        } = make_kernel(&queue)?;
-        Ok(Shard {
+        let kernel = make_kernel(&queue)?;
+        let shard = Shard {
             inner: Rc::new(Inner {
                 queue,
                 alive: RefCell::default(),
@@ -206,13 +176,16 @@ impl Shard {
                 defers_until_nanos: Cell::new(None),
                 blocking: Rc::new(Blocking::new(cpu_set(prepared.usable_cpus.iter().copied()))),
                 free_list: RemoteFreeList::for_current_thread(),
-                stall_detector: StallDetector::new(thread.metrics.busy_time.poll_accounting()),
+                stall_detector: StallDetector::default(),
                 scheduling_delay_nanos: Cell::new(0),
-                poll: thread.poll,
+                poll: Cell::default(),
                 spinning: AdaptiveSpin::default(),
-                shares_with_workers,
+                cpu: thread.cpu,
+                shares_with_workers: Cell::new(false),
             }),
-        })
+        };
+        shard.set_poll_mode(thread.poll);
+        Ok(shard)
     }
 
     /// Runs `main` to completion.
@@ -249,20 +222,6 @@ impl Shard {
         self.run_until(is_over);
         ended.take().expect("the loop runs until main has a result")
     }
-}
-
-/// Binds this ring's kernel workers to the shard's CPU. Returns false if the kernel rejects the
-/// request.
-fn bind_workers(uring: &IoUring, cpu: usize) -> bool {
-    // SAFETY: `cpu_set_t` is a bit array, and all zeros is the empty set.
-    let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
-    // SAFETY: `CPU_SET` checks its own bounds.
-    unsafe { libc::CPU_SET(cpu, &mut set) };
-    let bound = uring.submitter().register_iowq_aff(&set);
-    if let Err(error) = &bound {
-        tracing::debug!(%error, "failed to set the CPU affinity of io_uring workers");
-    }
-    bound.is_ok()
 }
 
 /// An io_uring setup failure, with the missing feature if that was the cause.

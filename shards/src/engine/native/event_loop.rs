@@ -22,7 +22,7 @@ use std::time::Duration;
 use super::Shard;
 use super::op::Op;
 use super::queue::{RunQueue, Runnable};
-use crate::boot::PollMode;
+use crate::PollMode;
 use crate::context;
 use crate::counters::{Counter, count_many};
 use crate::engine::EngineHandle;
@@ -283,7 +283,7 @@ impl Shard {
 
     /// Busy-polls or sleeps until there is work. Called when no task is ready.
     fn idle(&self) {
-        match self.inner.poll {
+        match self.inner.poll.get() {
             PollMode::Park => self.sleep(),
             // Submit sends separately: sending counts as busy time, and busy-polling does not.
             _ if self.inner.operations.kernel().sends() > 0 => self.poll_io(),
@@ -309,7 +309,7 @@ impl Shard {
     /// this CPU may need to run, because the worker would wait milliseconds behind a spinning
     /// thread, even if that thread yields.
     pub(super) fn may_busy_poll_at(&self, now_nanos: u64) -> bool {
-        !(self.inner.shares_with_workers && self.inner.operations.need_worker(now_nanos))
+        !(self.inner.shares_with_workers.get() && self.inner.operations.need_worker(now_nanos))
     }
 
     /// Busy-polls until a task is ready. Returns false if the shard should sleep instead, because
@@ -366,7 +366,7 @@ impl Shard {
         self.process_completions();
 
         // Start to defer sends; see `DEFER_NANOS_MAX`.
-        if inner.poll == PollMode::Park && kernel.ring_for_sockets().is_some() {
+        if inner.poll.get() == PollMode::Park && kernel.ring_for_sockets().is_some() {
             let until = inner.stall_detector.last_poll_end_nanos() + DEFER_NANOS_MAX;
             inner.defers_until_nanos.set(Some(until));
         }

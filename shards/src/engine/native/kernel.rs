@@ -57,6 +57,12 @@ impl Kernel {
         dispatch!(self, kernel => kernel.begin(number, op));
     }
 
+    /// Binds the threads that perform blocking file I/O to `cpu`, or lets them use any CPU. Returns
+    /// whether they are bound.
+    pub(super) fn bind_workers(&self, cpu: Option<usize>) -> bool {
+        dispatch!(self, kernel => kernel.bind_workers(cpu))
+    }
+
     /// Handles an operation whose future was dropped. Socket waits depend on the peer and are
     /// cancelled; other operations run to completion.
     pub(super) fn abandon(&self, number: u64, op: &Op) {

@@ -23,15 +23,16 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use rustix::io::Errno;
-use rustix::net::{RecvFlags, Shutdown, SocketFlags, sockopt};
+use rustix::net::{Shutdown, SocketFlags, sockopt};
 
 use super::Shard;
 use super::op::Op;
 use super::operations::{InFlightOp, OpEvent, OpTable, to_io_result};
-use crate::context;
 use crate::engine::EngineHandle;
+use crate::engine::receive_timestamp::Received;
 use crate::engine::sockets::{self, Descriptor};
 use crate::net::SMALL_BYTES_MAX;
+use crate::{Instant, context};
 pub(super) use in_ring::RingSocket;
 
 const READABLE: u32 = libc::POLLIN as u32;
@@ -128,6 +129,8 @@ struct Arrivals {
     watch: Option<InFlightOp>,
     /// Bytes received from the socket that the caller has not read yet.
     received: Vec<u8>,
+    /// When the bytes of the last receive had arrived.
+    last_arrival: Option<Instant>,
     /// Whether the last receive emptied the socket.
     is_drained: bool,
     /// Whether end of stream has been reported. The multishot poll reports it only once, so later
@@ -151,8 +154,16 @@ impl Arrivals {
         // A receive that did not fill its buffer has emptied the socket. After an empty or a full
         // receive, the caller must ask the socket itself.
         self.received = ready!(in_ring.poll_receive(cx))?;
+        self.last_arrival = in_ring.arrival();
         self.is_drained = (1..SMALL_BYTES_MAX).contains(&self.received.len());
         Poll::Ready(Ok(()))
+    }
+
+    /// Records a system call that had room for `bytes_max` bytes. A short read means that the
+    /// socket is now empty.
+    fn record_receive(&mut self, received: &Received, bytes_max: usize) {
+        self.is_drained = received.bytes < bytes_max && !self.has_ended;
+        self.last_arrival = received.arrival;
     }
 
     /// Waits for the multishot poll to report data or the end of the stream.
@@ -221,7 +232,7 @@ impl Accepted {
 
     pub(crate) fn try_read(&self, buf: &mut [u8]) -> io::Result<usize> {
         assert!(self.received.is_empty(), "the socket was not detached");
-        Descriptor(self.socket.as_fd()).try_read(buf)
+        Ok(Descriptor(self.socket.as_fd()).try_read(buf)?.bytes)
     }
 
     pub(crate) fn into_stream(self) -> io::Result<Stream> {
@@ -312,18 +323,18 @@ impl Stream {
                 return Poll::Ready(Ok(taken));
             }
 
-            // Fill the rest of `buf` from the socket. A short read means that the socket is now
-            // empty.
-            match rustix::net::recv(&self.socket.fd, &mut *rest, RecvFlags::DONTWAIT) {
-                Ok((count, _)) => {
-                    arrivals.is_drained = count < rest.len() && !arrivals.has_ended;
-                    return Poll::Ready(Ok(taken + count));
+            // Fill the rest of `buf` from the socket.
+            match self.descriptor().try_read(rest) {
+                Ok(received) => {
+                    arrivals.record_receive(&received, rest.len());
+                    return Poll::Ready(Ok(taken + received.bytes));
                 }
                 // Return the data first. The next read reports the error or end of stream.
                 Err(_) if taken > 0 => return Poll::Ready(Ok(taken)),
-                Err(Errno::INTR) => {}
-                Err(Errno::AGAIN) => arrivals.is_drained = true,
-                Err(errno) => return Poll::Ready(Err(errno.into())),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    arrivals.is_drained = true;
+                }
+                Err(error) => return Poll::Ready(Err(error)),
             }
         }
     }
@@ -347,9 +358,9 @@ impl Stream {
             }
 
             match self.descriptor().try_append(buf, bytes_max) {
-                Ok(count) => {
-                    arrivals.is_drained = count < bytes_max && !arrivals.has_ended;
-                    return Poll::Ready(Ok(count));
+                Ok(received) => {
+                    arrivals.record_receive(&received, bytes_max);
+                    return Poll::Ready(Ok(received.bytes));
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     arrivals.is_drained = true;
@@ -357,6 +368,10 @@ impl Stream {
                 Err(error) => return Poll::Ready(Err(error)),
             }
         }
+    }
+
+    pub(crate) fn last_arrival(&self) -> Option<Instant> {
+        self.arrivals.borrow().last_arrival
     }
 
     pub(crate) fn poll_flush(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -35,6 +35,10 @@ const SHORT_PAUSES_SHARE_MIN: f64 = 0.05;
 const LOST_TIME_DELAY_MAX: Duration = Duration::from_millis(400);
 const QUEUE_BUILDS_FROM: f64 = 0.5;
 
+/// The same for the fraction of the checks that find the process stopped. It is lower, because the
+/// checks miss the shortest pauses, and the period may have begun before the pauses.
+const PAUSED_QUEUE_BUILDS_FROM: f64 = 0.2;
+
 /// A latency from this value needs an explanation even if it is the baseline, because a broker can
 /// be slow from its startup.
 const NEVER_NORMAL_FROM: Duration = Duration::from_millis(100);
@@ -111,6 +115,15 @@ fn strength_of(shortage: Shortage) -> Strength {
     }
 }
 
+/// Returns whether a shortage keeps the whole process from running, including the tasks that empty
+/// the WAL and free memory.
+fn stops_the_process(shortage: Shortage) -> bool {
+    matches!(
+        shortage,
+        Shortage::CpuQuota(_) | Shortage::Paused | Shortage::ShortPauses
+    )
+}
+
 /// Returns whether `cause` also produces the signs of `effect`.
 fn is_effect_of(effect: Shortage, cause: Shortage) -> bool {
     use Shortage::{
@@ -120,13 +133,16 @@ fn is_effect_of(effect: Shortage, cause: Shortage) -> bool {
     match effect {
         // The I/O scheduler cannot tell why the volume seems to have a limit.
         DiskLimit { is_configured, .. } => {
-            !is_configured && matches!(cause, CgroupIo(_) | DiskShared(_))
+            !is_configured
+                && (matches!(cause, CgroupIo(_) | DiskShared(_)) || stops_the_process(cause))
         }
         DiskSlow(_) => matches!(cause, CgroupIo(_) | DiskShared(_) | DiskLimit { .. }),
-        WalFull | MemoryBudget => matches!(
-            cause,
-            CgroupIo(_) | DiskShared(_) | DiskLimit { .. } | DiskSlow(_)
-        ),
+        WalFull | MemoryBudget => {
+            matches!(
+                cause,
+                CgroupIo(_) | DiskShared(_) | DiskLimit { .. } | DiskSlow(_)
+            ) || stops_the_process(cause)
+        }
         Overloaded(_) | Preempted(_) => matches!(cause, CpuQuota(_)),
         MajorFaults => cause == Stall(PressureFile::Memory),
         ShortPauses => matches!(cause, CpuQuota(_) | Steal | MajorFaults | Paused),
@@ -337,8 +353,11 @@ impl Inquiry<'_> {
             Shortage::Paused => 2 * self.paused_around_change() >= delay,
             // A request can meet several pauses, and a check sees only the end of one.
             Shortage::ShortPauses => {
-                let is_in_span = self.span().shortages.get(shortage).is_some();
-                is_in_span && 10.0 * extent.level() >= delay.as_secs_f64()
+                let Some(in_span) = self.span().shortages.get(shortage) else {
+                    return false;
+                };
+                let lost = in_span.duration.div_duration_f64(self.span().lasted);
+                lost >= PAUSED_QUEUE_BUILDS_FROM || 10.0 * extent.level() >= delay.as_secs_f64()
             }
             Shortage::Preempted(_) | Shortage::Steal | Shortage::Stall(_) => {
                 let lost = extent.level();
@@ -448,7 +467,7 @@ impl Inquiry<'_> {
             return Finding::new(
                 "network",
                 "requests were slow to arrive, or their responses were slow to be taken",
-                "check the network, and the clients that `tailwater latency --slow` lists",
+                "check the network, and the message sizes of the clients that `tailwater latency --slow` lists",
             );
         }
 
@@ -511,8 +530,8 @@ impl Inquiry<'_> {
         Finding::new(
             "none",
             summary,
-            "if clients see more, try `tailwater latency --probe`: these latencies include neither \
-             the network nor waits of under 20 ms in the socket",
+            "if clients see more, try `tailwater latency --probe`: these latencies do not include \
+             the network",
         )
     }
 }

@@ -156,17 +156,13 @@ pub(super) fn of_shortage(shortage: Shortage, extent: Extent, log_shards: usize)
         ),
         Shortage::Paused => Finding::new(
             "paused",
-            format!(
-                "the process was paused for at least {duration}; requests that arrived meanwhile \
-                 took longer than these latencies show"
-            ),
+            format!("the process was paused for at least {duration}"),
             PAUSE_REMEDY,
         ),
         Shortage::ShortPauses => Finding::new(
             "paused",
             format!(
-                "the process was paused again and again, for {:.1?} or more on average; requests \
-                 that arrived meanwhile took longer than these latencies show",
+                "the process was paused again and again, for {:.1?} or more on average",
                 Duration::from_secs_f64(level)
             ),
             PAUSE_REMEDY,

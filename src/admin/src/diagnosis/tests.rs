@@ -88,7 +88,7 @@ fn change_of(evidence: &Evidence) -> Value {
 
 #[test]
 fn increase_is_explained_by_the_shortages_that_fit_it() {
-    use Stage::{Read, Replication, SocketQueue, Throttle, Validate, WalFsync, WalWrite};
+    use Stage::{Append, Read, Replication, SocketQueue, Throttle, Validate, WalFsync, WalWrite};
     let quota = Shortage::CpuQuota(500);
     let memory = Shortage::Stall(PressureFile::Memory);
     let io_pressure = Shortage::Stall(PressureFile::Io);
@@ -122,6 +122,7 @@ fn increase_is_explained_by_the_shortages_that_fit_it() {
             &[quota, PREEMPTED, Shortage::ShortPauses],
             &["cpu_quota"],
         ),
+        (Append, 900, &[Shortage::WalFull, quota], &["cpu_quota"]),
         // A disk stage alone does not blame the disk.
         (WalFsync, 50, &[], &["unknown"]),
         (WalFsync, 50, &[io_pressure], &["unknown"]),

@@ -172,6 +172,9 @@ impl BrokerShard {
         }
         let before = self.image.replace(Arc::clone(image));
         self.replica_manager.context.set_image(Arc::clone(image));
+        if image.settings().poll != before.settings().poll {
+            tailwater_shards::set_poll_mode(image.settings().poll);
+        }
 
         // Update the replicas of the coordinators' topics in this same step. After a change of the
         // broker settings or of the number of slots, do so for all affected replicas. A replica

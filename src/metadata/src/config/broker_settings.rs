@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tailwater_group::{Assignor, GroupConfig, MigrationPolicy};
 use tailwater_security::Rules;
+use tailwater_shards_api::PollMode;
 use tailwater_transaction::TransactionConfig;
 
 const MINUTE_MS: i64 = 60_000;
@@ -72,6 +73,8 @@ pub struct BrokerSettings {
     pub balancer: BalancerConfig,
     /// `shard.balancer.enable`.
     pub balances_shards: bool,
+    /// `shard.poll.mode` and `shard.spin.us`.
+    pub poll: PollMode,
     /// `max.request.partition.size.limit`: the page size limit of DescribeTopicPartitions.
     pub described_partitions_max: i32,
     /// `producer.id.expiration.ms`.
@@ -427,6 +430,7 @@ impl BrokerSettings {
             replica_fetch: ReplicaFetchConfig::default(),
             balancer: BalancerConfig::default(),
             balances_shards: false,
+            poll: PollMode::Park,
             described_partitions_max: 0,
             producer_id_expiration_ms: 0,
             replica_lag_max: Duration::ZERO,
@@ -462,6 +466,7 @@ impl BrokerSettings {
         settings.replica_fetch = ReplicaFetchConfig::resolve(&settings);
         settings.balancer = BalancerConfig::resolve(&settings);
         settings.balances_shards = settings.value("shard.balancer.enable") == Some("true");
+        settings.poll = settings.poll_mode();
         settings.described_partitions_max = settings.number("max.request.partition.size.limit");
         settings.producer_id_expiration_ms = settings.number("producer.id.expiration.ms");
 
@@ -501,6 +506,12 @@ impl BrokerSettings {
         let samples: u32 = self.number(&format!("{name}.num"));
         let seconds: u64 = self.number(&format!("{name}.size.seconds"));
         Duration::from_secs(seconds) * samples.saturating_sub(1).max(1)
+    }
+
+    fn poll_mode(&self) -> PollMode {
+        let spin = Duration::from_micros(self.number("shard.spin.us"));
+        let name = self.value("shard.poll.mode").unwrap_or_default();
+        PollMode::by_name(name, spin).expect("key has a valid poll mode")
     }
 
     fn group_config(&self) -> GroupConfig {

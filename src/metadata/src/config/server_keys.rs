@@ -3,6 +3,8 @@
 //!
 //! Names, types, defaults and valid values follow Apache Kafka 4.4.0 (Apache License 2.0).
 
+use tailwater_shards_api::PollMode;
+
 use super::broker_keys::{BrokerKey, dynamic, read_only};
 use super::key::*;
 
@@ -358,6 +360,22 @@ pub(super) const SERVER_KEYS: &[BrokerKey] = &[
         Check::OneOf(&["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"]),
         "Has no effect: nodes use the cluster listener, whose security follows the client \
          listeners'.",
+    )),
+    dynamic(Key::works(
+        "shard.poll.mode",
+        STRING,
+        "park",
+        Check::OneOf(&PollMode::NAMES),
+        "Tailwater only. What an idle shard does, as with --poll: sleep (park), busy-poll for \
+         shard.spin.us and then sleep (adaptive), or always busy-poll on a whole CPU (spin).",
+    )),
+    dynamic(Key::works(
+        "shard.spin.us",
+        INT,
+        "50",
+        between(1, 1_000_000),
+        "Tailwater only. The microseconds for which an idle shard busy-polls in the adaptive poll \
+         mode, as with --spin-us.",
     )),
     read_only(Key::works(
         "socket.request.max.bytes",

@@ -38,6 +38,8 @@ pub(super) const TRANSLATED_KEYS: &[&str] = &[
     "process.roles",
     REMOTE_TASK_INTERVAL,
     "remote.log.storage.system.enable",
+    "shard.poll.mode",
+    "shard.spin.us",
 ];
 
 /// Translates Kafka's keys in `settings` to Tailwater's.
@@ -55,6 +57,8 @@ pub(super) fn translate(settings: &mut Settings) -> Result<(), SettingsError> {
         translate_controller_listener(settings)?;
     }
 
+    settings.translate_key("shard.poll.mode", "poll", unchanged)?;
+    settings.translate_key("shard.spin.us", "spin-us", unchanged)?;
     settings.translate_key("broker.rack", "rack", unchanged)?;
     settings.translate_key(REMOTE_TASK_INTERVAL, "remote-task-interval", |text| {
         number(text, 1, i64::MAX).map(|ms| format!("{ms}ms"))

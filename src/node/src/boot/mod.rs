@@ -207,6 +207,12 @@ fn config_on_cpus(
     if let Some((rack, _)) = settings.value("rack") {
         broker.insert("broker.rack".to_owned(), rack.to_owned());
     }
+    // The spin time also counts if the poll mode becomes adaptive only at run time.
+    if settings.is_set("spin-us")
+        && let Some((spin_us, _)) = settings.value("spin-us")
+    {
+        broker.insert("shard.spin.us".to_owned(), spin_us.to_owned());
+    }
 
     // The connection limit depends on the file descriptors that the WAL and the cluster need.
     let wal_bytes = required(settings, "wal-size", |text| {

@@ -227,6 +227,13 @@ impl ServerConfig {
             put(name, self.data_dir.display().to_string());
         }
 
+        if self.poll != PollMode::default() {
+            put("shard.poll.mode", self.poll.name().to_owned());
+        }
+        if let Some(spin) = self.poll.spin() {
+            put("shard.spin.us", spin.as_micros().to_string());
+        }
+
         if let Some(remote) = &self.remote {
             put(REMOTE_STORAGE_SYSTEM_CONFIG, "true".to_owned());
             put(

@@ -103,7 +103,7 @@ impl Server {
             }
             StartError::Engine(message)
         })?;
-        runtime.set(running.engine(), &run);
+        runtime.set(&running, run);
 
         // The channel disconnects without a result if shard 0 exits.
         match started.recv() {

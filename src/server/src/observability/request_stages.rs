@@ -185,6 +185,13 @@ impl StageWalker {
         self.until(taken, produce.taken_ns);
 
         self.until(Stage::Append, produce.appended_ns);
+
+        // A diskless partition commits its batches in the journal, by an upload to object storage.
+        // Its local WAL write is put off on purpose meanwhile, and is no cause of the wait.
+        if produce.awaited_journal {
+            return self.until(Stage::Journal, produce.done_ns);
+        }
+
         self.until(Stage::WalQueue, produce.wal_batch.built_ns);
         self.until(Stage::WalWrite, produce.wal_batch.written_ns);
         self.until(Stage::WalFsync, produce.wal_batch.durable_ns);
@@ -194,13 +201,8 @@ impl StageWalker {
             self.times.set_slowest_node(produce.slowest_follower);
         }
 
-        // The rest is the wait for the journal, which is the upload of a diskless partition's
-        // batches to object storage. Without a journal, it is the delay until the waiting task ran.
-        if produce.awaited_journal {
-            self.until(Stage::Journal, produce.done_ns)
-        } else {
-            self.until(Stage::Wakeup, produce.done_ns)
-        }
+        // The rest is the delay until the waiting task ran.
+        self.until(Stage::Wakeup, produce.done_ns);
     }
 }
 
@@ -272,6 +274,15 @@ mod tests {
         assert_eq!(times.of(Stage::Replication), Some(70));
         assert_eq!(times.of(Stage::Wakeup), Some(30));
         assert_eq!((times.slowest_node(), times.total()), (Some(3), 910));
+    }
+
+    #[test]
+    fn wait_for_the_journal_is_not_attributed_to_the_wal() {
+        let mut diskless = produce(0);
+        diskless.awaited_journal = true;
+        let times = stages(diskless).times();
+        assert_eq!(times.of(Stage::Journal), Some(840));
+        assert_eq!((times.of(Stage::WalWrite), times.total()), (None, 910));
     }
 
     #[test]

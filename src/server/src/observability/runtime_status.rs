@@ -1,36 +1,45 @@
 //! The engine, shards, CPUs and poll mode that a server reports to clients and in its metrics.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use tailwater_client::BrokerRuntime;
-use tailwater_shards::{Engine, PollMode, RunConfig};
+use tailwater_shards::{Engine, PollStatus, RunConfig, Running};
 
 /// The one source of a server's [`BrokerRuntime`]. Clones share the value.
 ///
-/// Readers call [`RuntimeStatus::current`] for each request or scrape, and keep no copy.
+/// The poll mode can change, so readers call [`RuntimeStatus::current`] for each request or scrape.
 #[derive(Clone, Debug, Default)]
-pub struct RuntimeStatus(Arc<Mutex<Option<BrokerRuntime>>>);
+pub struct RuntimeStatus(Arc<OnceLock<StartedShards>>);
+
+/// What is known about the shards once they run.
+#[derive(Debug)]
+struct StartedShards {
+    engine: Engine,
+    config: RunConfig,
+    poll: PollStatus,
+}
 
 impl RuntimeStatus {
     /// Returns the present values, or `None` until the engine has been selected.
     pub fn current(&self) -> Option<BrokerRuntime> {
-        let current = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        current.clone()
+        let shards = self.0.get()?;
+        let config = &shards.config;
+        let poll = shards.poll.mode();
+        Some(BrokerRuntime {
+            engine: shards.engine.name().to_owned(),
+            shards: config.cpus.len(),
+            cpus: config.is_pinned.then(|| config.cpus.clone()),
+            poll: poll.name().to_owned(),
+            spin_us: poll.spin().map(|spin| spin.as_micros() as u64),
+        })
     }
 
-    /// Records that the shards run on `engine`, as `run` describes.
-    pub(crate) fn set(&self, engine: Engine, run: &RunConfig) {
-        let spin_us = match run.poll {
-            PollMode::Adaptive { spin } => u64::try_from(spin.as_micros()).ok(),
-            PollMode::Park | PollMode::Spin => None,
-        };
-        let runtime = BrokerRuntime {
-            engine: engine.name().to_owned(),
-            shards: run.cpus.len(),
-            cpus: run.is_pinned.then(|| run.cpus.clone()),
-            poll: run.poll.name().to_owned(),
-            spin_us,
-        };
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(runtime);
+    /// Records the shards that have been started with `config`.
+    pub(crate) fn set(&self, running: &Running, config: RunConfig) {
+        self.0.get_or_init(|| StartedShards {
+            engine: running.engine(),
+            config,
+            poll: running.metrics().poll.clone(),
+        });
     }
 }

@@ -7,6 +7,7 @@
 //! Limits: at most [`THREADS_MAX`] threads; further operations queue in FIFO order. A thread exits
 //! after [`IDLE_MAX`] without work, unless it is the last one.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::ffi::{c_char, c_void};
 use std::io::{self, IoSlice};
@@ -20,6 +21,7 @@ use rustix::io::ReadWriteFlags;
 use rustix::thread::CpuSet;
 
 use super::Completion;
+use crate::cpus::cpu_set;
 use crate::engine::native::op::Op;
 use crate::engine::native::queue::RunQueue;
 use crate::engine::{FILE_MODE, host};
@@ -39,6 +41,8 @@ struct Job {
     /// The operation's id, which its completion carries back.
     number: u64,
     call: Call,
+    /// The CPU to run on, or `None` for any.
+    cpu: Option<usize>,
 }
 
 /// A system call and its arguments. All pointers refer to memory owned by the operation's [`Op`].
@@ -240,9 +244,16 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Shared {
-    /// Runs jobs until the thread should exit.
-    fn worker_loop(&self) {
-        while let Some(Job { number, call }) = self.next() {
+    /// Runs jobs until the thread should exit. The thread starts unbound, on `usable_cpus`.
+    fn worker_loop(&self, usable_cpus: CpuSet) {
+        let mut bound_to = None;
+        while let Some(Job { number, call, cpu }) = self.next() {
+            if cpu != bound_to {
+                bound_to = cpu;
+                let cpus = cpu.map_or(usable_cpus, |cpu| cpu_set([cpu]));
+                let _moved = rustix::thread::sched_setaffinity(None, &cpus);
+            }
+
             let result = call.run();
             lock(&self.completed).push(Completion {
                 number,
@@ -283,8 +294,10 @@ impl Shared {
 /// A shard's pool of disk threads. When it is dropped, the threads finish their work and exit.
 pub(super) struct Disk {
     shared: Arc<Shared>,
-    /// The CPUs that the threads may run on.
+    /// The CPUs that the threads may run on while they are not bound.
     cpus: CpuSet,
+    /// The CPU that the threads are bound to, if any.
+    bound_to: Cell<Option<usize>>,
 }
 
 impl Disk {
@@ -304,11 +317,17 @@ impl Disk {
                 queue,
             }),
             cpus,
+            bound_to: Cell::new(None),
         };
         // The first thread must start now, so that later operations can queue for it if no other
         // can be spawned.
         disk.spawn_thread()?;
         Ok(disk)
+    }
+
+    /// Binds the threads to `cpu` or releases them, each from its next operation on.
+    pub(super) fn bind_threads(&self, cpu: Option<usize>) {
+        self.bound_to.set(cpu);
     }
 
     /// Spawns one more thread. Must be called on the shard's thread.
@@ -322,7 +341,7 @@ impl Disk {
             .spawn(move || {
                 // The thread inherited the shard's CPU affinity. Failing to change it is harmless.
                 let _moved = rustix::thread::sched_setaffinity(None, &cpus);
-                shared.worker_loop();
+                shared.worker_loop(cpus);
             })?;
         lock(&self.shared.jobs).threads += 1;
         Ok(())
@@ -331,8 +350,9 @@ impl Disk {
     /// Queues a file operation, and spawns a thread for it if no idle thread is left.
     pub(super) fn begin(&self, number: u64, op: &mut Op) {
         let call = Call::of(op);
+        let cpu = self.bound_to.get();
         let mut jobs = lock(&self.shared.jobs);
-        jobs.waiting.push_back(Job { number, call });
+        jobs.waiting.push_back(Job { number, call, cpu });
         let idle = jobs.idle;
         let needs_thread = jobs.waiting.len() > idle && jobs.threads < THREADS_MAX;
         drop(jobs);

@@ -85,6 +85,11 @@ impl Epoll {
         napi::enable_for_epoll(&self.epoll, busy_poll_us)
     }
 
+    pub(super) fn bind_workers(&self, cpu: Option<usize>) -> bool {
+        self.disk.bind_threads(cpu);
+        cpu.is_some()
+    }
+
     /// Submits an operation: a socket wait to epoll, and a file operation to the disk threads.
     pub(super) fn begin(&self, number: u64, op: &mut Op) {
         let (socket, events, has_more) = match op {

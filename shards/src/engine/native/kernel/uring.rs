@@ -34,7 +34,6 @@ use crate::engine::native::net::RingSocket;
 use crate::engine::native::op::Op;
 use crate::engine::native::queue::RunQueue;
 use crate::engine::{FILE_MODE, host};
-use crate::net::SMALL_BYTES_MAX;
 
 /// The `user_data` of the poll on the eventfd that other threads use to wake the shard.
 const WAKE_TOKEN: u64 = u64::MAX;
@@ -106,6 +105,25 @@ impl Ring {
         self.push(poll.build().user_data(WAKE_TOKEN));
     }
 
+    pub(super) fn bind_workers(&self, cpu: Option<usize>) -> bool {
+        let uring = self.uring.borrow();
+        let changed = match cpu {
+            Some(cpu) => {
+                // SAFETY: `cpu_set_t` is a bit array, and all zeros is the empty set.
+                let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
+                // SAFETY: `CPU_SET` checks its own bounds.
+                unsafe { libc::CPU_SET(cpu, &mut set) };
+                uring.submitter().register_iowq_aff(&set)
+            }
+            None => uring.submitter().unregister_iowq_aff(),
+        };
+
+        if let Err(error) = &changed {
+            tracing::debug!(%error, "failed to set the CPU affinity of io_uring workers");
+        }
+        cpu.is_some() && changed.is_ok()
+    }
+
     pub(super) fn has_buffers(&self) -> bool {
         self.provided.is_some()
     }
@@ -126,12 +144,15 @@ impl Ring {
     }
 
     /// Submits a receive, whose data is passed to [`RingSocket::received`].
-    pub(in crate::engine::native) fn receive(&self, socket: Rc<RingSocket>) {
-        let receive = opcode::Recv::new(
-            Fd(socket.fd()),
-            std::ptr::null_mut(),
-            SMALL_BYTES_MAX as u32,
-        );
+    ///
+    /// # Safety
+    /// `header` and the memory that it points to must stay valid and unused until then.
+    pub(in crate::engine::native) unsafe fn receive(
+        &self,
+        socket: Rc<RingSocket>,
+        header: *mut libc::msghdr,
+    ) {
+        let receive = opcode::RecvMsg::new(Fd(socket.fd()), header);
         let entry = receive.buf_group(GROUP).ioprio(POLL_FIRST).build();
         self.push_for(socket, RECEIVE, entry.flags(squeue::Flags::BUFFER_SELECT));
     }

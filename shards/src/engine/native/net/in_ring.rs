@@ -7,12 +7,11 @@
 //!
 //! The ring holds a reference to the socket for each operation until it completes. Shutting the
 //! socket down completes both. A successful send does not wake the shard.
-//!
-//! [`SMALL_BYTES_MAX`]: crate::net::SMALL_BYTES_MAX
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, RefCell, UnsafeCell};
 use std::future::poll_fn;
 use std::io;
+use std::mem::offset_of;
 use std::ops::Deref;
 use std::os::fd::{AsRawFd, RawFd};
 use std::rc::Rc;
@@ -21,7 +20,10 @@ use std::task::{Context, Poll, Waker};
 use bytes::{Buf, Bytes};
 
 use super::{Socket, WritableWait};
+use crate::Instant;
 use crate::engine::native::kernel::uring::Ring;
+use crate::engine::receive_timestamp::{ControlMessage, message_header};
+use crate::net::SMALL_BYTES_MAX;
 
 /// The largest user-space buffer for outgoing bytes that an idle socket retains.
 const KEPT_BYTES_MAX: usize = 128;
@@ -30,11 +32,37 @@ const KEPT_BYTES_MAX: usize = 128;
 pub(in crate::engine::native) struct RingSocket {
     socket: Socket,
     receive: Direction,
+    /// The kernel may use this while a receive is in flight.
+    receive_arguments: UnsafeCell<ReceiveArguments>,
     /// The bytes of the last receive, until the reader takes them.
     arrived: Cell<Option<Vec<u8>>>,
     send: Direction,
     /// The bytes of the in-flight send.
     sending: RefCell<Vec<u8>>,
+}
+
+/// The memory that the kernel reads and writes for one `recvmsg`, apart from the data.
+struct ReceiveArguments {
+    header: libc::msghdr,
+    /// Only the length counts, because the kernel picks a provided buffer.
+    buffer: libc::iovec,
+    control: ControlMessage,
+}
+
+impl ReceiveArguments {
+    /// Creates the arguments that will be stored at `place`, to which their header points.
+    fn new(place: *mut ReceiveArguments) -> ReceiveArguments {
+        let buffer = place.wrapping_byte_add(offset_of!(Self, buffer)).cast();
+        let control = place.wrapping_byte_add(offset_of!(Self, control)).cast();
+        ReceiveArguments {
+            header: message_header(buffer, control),
+            buffer: libc::iovec {
+                iov_base: std::ptr::null_mut(),
+                iov_len: SMALL_BYTES_MAX,
+            },
+            control: ControlMessage::empty(),
+        }
+    }
 }
 
 /// The state of sending or of receiving, and the task that waits for it to change.
@@ -83,6 +111,7 @@ impl RingSocket {
         Some(Rc::new(Self {
             socket: socket.clone(),
             receive: Direction::default(),
+            receive_arguments: UnsafeCell::new(ReceiveArguments::new(std::ptr::null_mut())),
             arrived: Cell::new(None),
             send: Direction::default(),
             sending: RefCell::default(),
@@ -124,12 +153,34 @@ impl RingSocket {
                 if let Some(bytes) = self.arrived.take() {
                     return Poll::Ready(Ok(bytes));
                 }
-                self.receive.state.set(DirectionState::Submitted);
-                self.ring().receive(Rc::clone(self));
+                self.submit_receive();
             }
             DirectionState::Submitted | DirectionState::Stalled => {}
         }
         self.receive.wait(cx)
+    }
+
+    /// Starts a receive. None may be in flight.
+    #[inline]
+    fn submit_receive(self: &Rc<Self>) {
+        self.receive.state.set(DirectionState::Submitted);
+
+        let place = self.receive_arguments.get();
+        // SAFETY: no receive is in flight, and no reference to the arguments exists.
+        unsafe { place.write(ReceiveArguments::new(place)) };
+        let header = place.wrapping_byte_add(offset_of!(ReceiveArguments, header));
+        // SAFETY: this socket owns the arguments, and nothing touches them until `received` is
+        // called.
+        unsafe { self.ring().receive(Rc::clone(self), header.cast()) };
+    }
+
+    /// Returns when the bytes arrived that [`Self::poll_receive`] has just returned.
+    #[inline]
+    pub(super) fn arrival(&self) -> Option<Instant> {
+        assert!(self.receive.state.get() == DirectionState::Idle);
+        // SAFETY: no receive is in flight.
+        let arguments = unsafe { &*self.receive_arguments.get() };
+        arguments.control.arrival()
     }
 
     /// Handles the completion of a receive. `result` is a byte count or a negated errno.

@@ -74,6 +74,11 @@ pub(crate) trait ByteSource {
     fn poll_received(&self, _: &mut Context<'_>) -> Poll<io::Result<Option<Vec<u8>>>> {
         Poll::Ready(Ok(None))
     }
+
+    /// Returns when the kernel received the last bytes that were read, if that is known.
+    fn last_arrival(&self) -> Option<Instant> {
+        None
+    }
 }
 
 impl ByteSource for Rc<Transport> {
@@ -93,6 +98,10 @@ impl ByteSource for Rc<Transport> {
     fn poll_received(&self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Vec<u8>>>> {
         Transport::poll_received(self, cx)
     }
+
+    fn last_arrival(&self) -> Option<Instant> {
+        Transport::last_arrival(self)
+    }
 }
 
 /// A read buffer shared by all sockets of a shard, borrowed for one poll at a time.
@@ -108,7 +117,9 @@ pub(crate) fn scratch() -> Scratch {
 pub(crate) struct Frame {
     pub(crate) bytes: Bytes,
     pub(crate) charge: Charge,
-    /// When the length prefix arrived.
+    /// When the kernel received the read that had the length prefix, or else `began`.
+    pub(crate) arrival: Instant,
+    /// When the length prefix was read.
     pub(crate) began: Instant,
     /// When the frame was complete.
     pub(crate) read: Instant,
@@ -157,6 +168,7 @@ struct Arriving {
     length: usize,
     /// The bytes received so far.
     body: Vec<u8>,
+    arrival: Instant,
     began: Instant,
     charge: Option<Charge>,
     /// The pending memory reservation, which keeps the frame's position in the queue.
@@ -290,6 +302,7 @@ impl<R: ByteSource> FrameReader<R> {
             return Ok(Some(Frame {
                 bytes,
                 charge,
+                arrival: self.source.last_arrival().unwrap_or(began),
                 began,
                 read: began,
             }));
@@ -355,6 +368,7 @@ impl<R: ByteSource> FrameReader<R> {
             return Ok(None);
         };
 
+        let arrival = self.source.last_arrival().unwrap_or(began);
         let resources = &self.resources;
         let control = &self.control;
         let length = parse_length(prefix, self.bytes_max()).map_err(|error| {
@@ -376,6 +390,7 @@ impl<R: ByteSource> FrameReader<R> {
             return Ok(Some(Frame {
                 bytes: Bytes::copy_from_slice(received),
                 charge,
+                arrival,
                 began,
                 read: began,
             }));
@@ -384,6 +399,7 @@ impl<R: ByteSource> FrameReader<R> {
         let mut frame = Arriving {
             length,
             body: Vec::new(),
+            arrival,
             began,
             charge: None,
             charging: None,
@@ -420,6 +436,7 @@ impl<R: ByteSource> FrameReader<R> {
         Poll::Ready(Ok(Frame {
             bytes: Bytes::from(frame.body),
             charge: frame.charge.expect("a complete frame is charged"),
+            arrival: frame.arrival,
             began: frame.began,
             read: now(),
         }))

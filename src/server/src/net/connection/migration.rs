@@ -60,6 +60,7 @@ impl UnchargedInput {
         let next = Frame {
             bytes: self.frame,
             charge,
+            arrival: self.began,
             began: self.began,
             read: self.read,
         };

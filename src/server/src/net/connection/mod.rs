@@ -63,9 +63,7 @@ pub(crate) use socket_wait::PauseDetector;
 use socket_wait::SocketWaits;
 pub(crate) use transport::{DetachedTransport, Transport};
 
-use crate::constants::{
-    DISCONNECT_CHECK_INTERVAL, READ_STEP_BYTES, ROUNDS_PER_POLL_MAX, SOCKET_WAIT_MIN,
-};
+use crate::constants::{DISCONNECT_CHECK_INTERVAL, READ_STEP_BYTES, ROUNDS_PER_POLL_MAX};
 use crate::memory::request_memory::RequestMemory;
 
 /// The request processing behind a connection.
@@ -165,7 +163,7 @@ pub(crate) async fn serve<S: Service>(
         next_socket_wait: Duration::ZERO,
         next_wait_stage: None,
         socket_waits: SocketWaits::new(pauses),
-        last_response: Instant::from_nanos(0),
+        blocked_until: Instant::from_nanos(0),
         ordered: Ordered::Idle,
         in_flight: InFlight::default(),
         pipelined_responses: BytesMut::new(),
@@ -194,8 +192,9 @@ struct Connection<'a, S: Service> {
     /// earlier request, or because of throttling. `None` if the frame can be decoded at once.
     next_wait_stage: Option<Stage>,
     socket_waits: SocketWaits,
-    /// When the last response was sent.
-    last_response: Instant,
+    /// When an earlier request last kept the connection from reading. The time before that does not
+    /// count as a wait in the socket, which is meant to show that the shard did not run.
+    blocked_until: Instant,
     ordered: Ordered<'a, S::Request>,
     /// The requests that have finished their ordered stage and whose responses have not been sent.
     in_flight: InFlight<S::Request>,
@@ -322,52 +321,27 @@ impl<S: Service> Connection<'_, S> {
         }
     }
 
-    /// Estimates, for the metrics, how long a frame that was just read had waited in the socket.
-    ///
-    /// The estimate needs a system call, which is made in only two cases: after a *pause* (a period
-    /// in which this thread did not run), or for a connection that has been idle for a while.
+    /// Returns, for the metrics, how long a frame that was just read had waited in the socket.
     #[inline]
     fn socket_wait(&mut self, frame: &Frame) -> Duration {
-        // If the read did not fill its buffer, it emptied the socket. In that case, estimate how
-        // many requests followed this request, assuming that they have the same size.
         let bytes_ahead = self.frames.bytes_ahead();
-        let has_emptied_socket =
-            size_of::<i32>() + frame.bytes.len() + bytes_ahead < READ_STEP_BYTES;
-        let requests_ahead = has_emptied_socket.then(|| bytes_ahead / frame.bytes.len().max(1));
-        let last_arrival = || {
-            let age = self.transport.since_last_receive().as_nanos() as u64;
-            Instant::from_nanos(now().as_nanos().saturating_sub(age))
+        let requests_ahead = || {
+            // If the read did not fill its buffer, it emptied the socket. In that case, estimate
+            // how many requests followed this request, assuming that they have the same size.
+            let has_emptied_socket =
+                size_of::<i32>() + frame.bytes.len() + bytes_ahead < READ_STEP_BYTES;
+            has_emptied_socket.then(|| bytes_ahead / frame.bytes.len().max(1))
         };
-
-        // A frame that arrived while the shard was paused has waited since its arrival.
         let waits = &mut self.socket_waits;
-        if let Some(at) =
-            waits.arrival_in_pause(frame.began, bytes_ahead, requests_ahead, last_arrival)
-        {
-            return frame.began - at;
-        }
+        let in_pause =
+            waits.arrival_in_pause(frame.began, frame.arrival, bytes_ahead, requests_ahead);
+        let arrival = in_pause.unwrap_or(frame.arrival.max(self.blocked_until));
 
-        // Otherwise ask the kernel, but only if the connection was idle for long enough to measure
-        // a wait.
-        let idle = frame.began - self.last_response;
-        if idle < SOCKET_WAIT_MIN
-            || !self.in_flight.is_empty()
-            || !matches!(self.ordered, Ordered::Idle)
-        {
-            return Duration::ZERO;
+        // The next frame could not be read while this frame waited for bytes or for memory.
+        if frame.read > frame.began {
+            self.blocked_until = frame.read;
         }
-
-        // The kernel reports the time since the last bytes arrived. Subtract the time since the
-        // frame was read.
-        let wait = self
-            .transport
-            .since_last_receive()
-            .saturating_sub(frame.began.elapsed());
-        if wait >= SOCKET_WAIT_MIN {
-            wait.min(idle)
-        } else {
-            Duration::ZERO
-        }
+        frame.began - arrival
     }
 
     /// Stops reading. The first reason is the one that is kept.
@@ -448,7 +422,10 @@ impl<S: Service> Connection<'_, S> {
 
         self.control.set_has_next_request(false);
         let arrived_at = frame.began;
-        let held = self.next_wait_stage.map(|stage| (stage, now().as_nanos()));
+        let held = self.next_wait_stage.map(|stage| {
+            self.blocked_until = now();
+            (stage, self.blocked_until.as_nanos())
+        });
         let mut pending = match self.service.decode(frame) {
             Ok(pending) => pending,
             // Earlier requests still get responses; later bytes cannot be parsed.
@@ -549,7 +526,6 @@ impl<S: Service> Connection<'_, S> {
             // Retire the requests whose responses have been sent.
             let at = now();
             let mut closes = false;
-            self.last_response = at;
             while let Some(mut pending) = self.in_flight.pop_sent() {
                 self.control.responded(self.transport.given(), at);
                 pending.replied(at);

@@ -1,11 +1,11 @@
-//! Estimates how long requests waited in their sockets because their *shard* (server thread) did
-//! not run. The estimates go only into the latency metrics.
+//! Estimates when requests arrived that piled up in a socket because their *shard* (server thread)
+//! did not run. The estimates go only into the latency metrics.
 //!
 //! A *pause* is a period in which the shard did not run, which [`PauseDetector`] notices from a
 //! late timer. A connection is *sending* if it has recently received a produce request. For each
 //! request that it reads, a connection asks [`SocketWaits::arrival_in_pause`] for the arrival time.
 //!
-//! The kernel keeps only the time of a connection's latest arrival, which is exact for a single
+//! The kernel's receive timestamp is that of a read's latest bytes, which is exact for a single
 //! request. If the client kept sending during the pause, its first request is taken to have arrived
 //! when the pause began, and the other requests to be evenly spaced up to the latest arrival:
 //!
@@ -21,15 +21,15 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tailwater_shards::sync::Notify;
-use tailwater_shards::{Instant, now, sleep_until};
+use tailwater_shards::{Instant, metrics, now, sleep_until};
 
-use crate::constants::SOCKET_WAIT_MIN;
+use crate::constants::SHARD_PAUSE_MIN;
 
 /// The time after its last produce request for which a connection counts as sending.
 const SENDING_FOR: Duration = Duration::from_millis(200);
 
 /// Detects the periods in which a shard did not run, from a timer that fires late. An idle shard
-/// has no timer.
+/// has no timer. The I/O scheduler is told of each pause, so that it does not blame the disk.
 #[derive(Default)]
 pub(crate) struct PauseDetector {
     /// When any connection of the shard last read a produce request.
@@ -48,11 +48,14 @@ impl PauseDetector {
         loop {
             self.produced.notified().await;
             while is_sending(self.last_produce.get(), now()) {
-                let due = now() + SOCKET_WAIT_MIN;
+                let due = now() + SHARD_PAUSE_MIN;
                 self.due.set(Some(due));
                 sleep_until(due).await;
-                if due.elapsed() >= SOCKET_WAIT_MIN {
+                if due.elapsed() >= SHARD_PAUSE_MIN {
                     self.last_pause.set(Some((due, now())));
+                    for (_, device) in metrics().io_devices.iter() {
+                        device.record_pause();
+                    }
                 }
             }
             self.due.set(None);
@@ -64,7 +67,7 @@ impl PauseDetector {
     #[inline]
     fn pause_before(&self, at: Instant) -> Option<Instant> {
         if let Some(due) = self.due.get()
-            && at >= due + SOCKET_WAIT_MIN
+            && at >= due + SHARD_PAUSE_MIN
         {
             return Some(due);
         }
@@ -72,7 +75,7 @@ impl PauseDetector {
         // Check the pause's start too, because the reading of a large request can have begun before
         // the pause.
         let (start, end) = self.last_pause.get()?;
-        (start..end + SOCKET_WAIT_MIN)
+        (start..end + SHARD_PAUSE_MIN)
             .contains(&at)
             .then_some(start)
     }
@@ -129,16 +132,16 @@ impl SocketWaits {
     /// Returns when a request that was read at `at` arrived, if its client kept sending during a
     /// pause.
     ///
-    /// `bytes_ahead` is the number of bytes that were read beyond the request. `requests_ahead`
-    /// estimates how many requests those bytes hold, or is `None` if the socket may hold more.
-    /// `last_arrival` asks the kernel for the time of the latest arrival.
+    /// `last_arrival` is the receive timestamp of the read. `bytes_ahead` is the number of bytes
+    /// that were read beyond the request. `requests_ahead` estimates how many requests those bytes
+    /// hold, or returns `None` if the socket may hold more.
     #[inline]
     pub(super) fn arrival_in_pause(
         &mut self,
         at: Instant,
+        last_arrival: Instant,
         bytes_ahead: usize,
-        requests_ahead: Option<usize>,
-        last_arrival: impl FnOnce() -> Instant,
+        requests_ahead: impl FnOnce() -> Option<usize>,
     ) -> Option<Instant> {
         // A later request of a known backlog: interpolate by its position in the bytes.
         if let Some(mut backlog) = self.backlog.take()
@@ -158,7 +161,13 @@ impl SocketWaits {
             return None;
         }
 
-        let end = last_arrival().clamp(start, at);
+        // The timestamp of a single request is exact.
+        let requests_ahead = requests_ahead();
+        if bytes_ahead == 0 && requests_ahead.is_some() {
+            return None;
+        }
+
+        let end = last_arrival.clamp(start, at);
         // A client that keeps sending has a request at least every `SENDING_FOR`. With fewer
         // requests than that, only the wait since the last arrival is certain.
         let is_sparse =
@@ -184,7 +193,7 @@ mod tests {
         let mut waits = SocketWaits::new(Rc::default());
         waits.record_produce(at(900));
         waits.pauses.last_pause.set(Some((at(1000), at(2000))));
-        assert_eq!(waits.arrival_in_pause(at(950), 0, None, || at(1800)), None);
+        assert_eq!(waits.arrival_in_pause(at(950), at(940), 0, || None), None);
     }
 
     #[test]
@@ -198,7 +207,7 @@ mod tests {
         };
         let read = |waits: &mut SocketWaits, bytes_ahead, requests_ahead| {
             let arrival =
-                waits.arrival_in_pause(at(2000), bytes_ahead, requests_ahead, || at(1800));
+                waits.arrival_in_pause(at(2000), at(1800), bytes_ahead, || requests_ahead);
             waits.record_produce(at(2000));
             arrival
         };
@@ -208,7 +217,7 @@ mod tests {
             arrivals,
             [Some(at(1000)), Some(at(1400)), Some(at(1800)), None]
         );
-        assert_eq!(read(&mut paused(990), 0, Some(0)), Some(at(1800)));
+        assert_eq!(read(&mut paused(990), 0, Some(0)), None);
         assert_eq!(read(&mut paused(990), 100, Some(1)), Some(at(1800)));
         assert_eq!(read(&mut paused(990), 900, Some(9)), Some(at(1000)));
         assert_eq!(read(&mut paused(100), 200, None), None);

@@ -11,9 +11,8 @@ use std::io;
 use std::ops::Deref;
 use std::rc::Rc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
-use tailwater_shards::{Accepted, Stream};
+use tailwater_shards::{Accepted, Instant, Stream};
 
 use crate::constants::LAG_BYTES;
 use crate::net::tls::{DetachedTls, Tls, TlsShared};
@@ -180,10 +179,10 @@ impl Transport {
         self.unsent() > LAG_BYTES
     }
 
-    /// Returns the time since the kernel last received data on this connection. See
-    /// [`Stream::since_last_receive`]. Zero if the socket has failed.
-    pub(crate) fn since_last_receive(&self) -> Duration {
-        self.stream.since_last_receive().unwrap_or_default()
+    /// Returns when the kernel received the bytes of the latest read. See [`Stream::last_arrival`].
+    #[inline]
+    pub(crate) fn last_arrival(&self) -> Option<Instant> {
+        self.stream.last_arrival()
     }
 
     /// Returns the total bytes written to the socket.
