@@ -44,6 +44,7 @@ def test_client_and_topic_settings(cli, work):
     # A batch of two records exceeds the topic's limit.
     limited = ["--rate", "max", "--size", 1000, "-c", "max.message.bytes=2000"]
     cli.run("bench", *BRIEF, *limited, "--batch-size", "4KiB", status=1, says="MESSAGE_TOO_LARGE")
+    cli.run("bench", *BRIEF, *limited, "--batch-size", "4KiB", "--acks", 0, status=1, says="may have been lost")
     cli.run("bench", *BRIEF, *limited, "--batch-size", "1KiB")
 
 

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tailwater_load::generator::Interval;
 use tailwater_load::histogram::LatencyHistogram;
-use tailwater_load::statistics::{CHANGE_ROUNDS_MIN, Change, Ratio, ratio};
+use tailwater_load::statistics::{CHANGE_ROUNDS_MIN, Change, Ratio, median, ratio};
 use tailwater_terminal::Usage;
 
 use super::BenchPlan;
@@ -24,6 +24,8 @@ use super::runner::BenchRun;
 pub(super) const SLICES: usize = 10;
 const FORMAT: &str = "tailwater-bench-1";
 const TOLERANCE_PERCENT_DEFAULT: u16 = 20;
+/// The smallest relative difference that shows in whole percentages.
+const DIFFERENCE_MIN: f64 = 0.005;
 /// The only metric for which higher is better.
 const RATE: &str = "records_per_s";
 
@@ -55,6 +57,8 @@ pub(super) enum Verdict {
     Better,
     Worse,
     WithinNoise,
+    /// The runs differ, but not clearly by more than the tolerance.
+    WithinTolerance,
     TooFewRecords,
 }
 
@@ -64,6 +68,7 @@ impl Verdict {
             Self::Better => "better",
             Self::Worse => "worse",
             Self::WithinNoise => "within noise",
+            Self::WithinTolerance => "within tolerance",
             Self::TooFewRecords => "too few records",
         }
     }
@@ -74,6 +79,7 @@ impl Verdict {
 pub(super) struct MetricChange {
     pub(super) measure: String,
     pub(super) name: String,
+    /// The medians of the slices.
     pub(super) baseline: f64,
     pub(super) now: f64,
     /// The ratio of the slices, this run's over the baseline's.
@@ -87,6 +93,9 @@ pub(super) struct Comparison {
     pub(super) metrics: Vec<MetricChange>,
     /// A sentence for each setting of the topic or of a broker that differs.
     pub(super) settings: Vec<String>,
+    /// A sentence for each broker that has reported its CPU time in both runs.
+    pub(super) cpu_times: Vec<String>,
+    pub(super) tolerance_percent: u16,
 }
 
 /// The error of a run that is worse than its baseline.
@@ -170,23 +179,33 @@ impl SavedRun {
 
     /// Compares a later run of the same workload with this one.
     pub(super) fn compare(&self, now: &Self, tolerance_percent: Option<u16>) -> Comparison {
-        let tolerance = f64::from(tolerance_percent.unwrap_or(TOLERANCE_PERCENT_DEFAULT)) / 100.0;
+        let tolerance_percent = tolerance_percent.unwrap_or(TOLERANCE_PERCENT_DEFAULT);
+        let tolerance = f64::from(tolerance_percent) / 100.0;
         let pairs = self.metrics.iter().zip(&now.metrics);
         let metrics = pairs.map(|(baseline, now)| compare_metric(baseline, now, tolerance));
 
         let mut settings = differences(&topic_settings(&self.plan), &topic_settings(&now.plan));
+        let mut cpu_times = Vec::new();
         for broker in &now.brokers {
-            let earlier = self.brokers.iter().find(|earlier| earlier.id == broker.id);
-            if let Some(earlier) = earlier {
-                for difference in differences(&earlier.settings, &broker.settings) {
-                    settings.push(format!("broker {}: {difference}", broker.id));
-                }
+            let id = broker.id;
+            let Some(earlier) = self.brokers.iter().find(|earlier| earlier.id == id) else {
+                continue;
+            };
+            for difference in differences(&earlier.settings, &broker.settings) {
+                settings.push(format!("broker {id}: {difference}"));
+            }
+            if let Some((old, new)) = earlier.cpu_us_per_record.zip(broker.cpu_us_per_record) {
+                cpu_times.push(format!(
+                    "broker {id}: the CPU time per record was {old:.1} us and is {new:.1} us"
+                ));
             }
         }
 
         Comparison {
             metrics: metrics.collect(),
             settings,
+            cpu_times,
+            tolerance_percent,
         }
     }
 }
@@ -217,8 +236,10 @@ fn compare_metric(baseline: &Metric, now: &Metric, tolerance: f64) -> MetricChan
         .unzip();
     let ratio = ratio(&ours, &theirs).filter(|ratio| ratio.rounds >= CHANGE_ROUNDS_MIN);
 
+    let differs = ratio.is_some_and(|ratio| ratio.change(DIFFERENCE_MIN) != Change::WithinNoise);
     let verdict = match ratio.map(|ratio| ratio.change(tolerance)) {
         None => Verdict::TooFewRecords,
+        Some(Change::WithinNoise) if differs => Verdict::WithinTolerance,
         Some(Change::WithinNoise) => Verdict::WithinNoise,
         Some(change) if (change == Change::Higher) == is_rate => Verdict::Better,
         Some(_) => Verdict::Worse,
@@ -226,8 +247,8 @@ fn compare_metric(baseline: &Metric, now: &Metric, tolerance: f64) -> MetricChan
     MetricChange {
         measure: now.measure.clone(),
         name: now.name.clone(),
-        baseline: baseline.value,
-        now: now.value,
+        baseline: median(&theirs),
+        now: median(&ours),
         ratio,
         verdict,
     }
@@ -309,7 +330,8 @@ mod tests {
     fn only_a_lower_rate_or_a_higher_latency_is_a_regression() {
         assert_eq!(verdicts(&run(2000.0, 250.0)), [Verdict::Better; 2]);
         assert_eq!(verdicts(&run(500.0, 1000.0)), [Verdict::Worse; 2]);
-        assert_eq!(verdicts(&run(900.0, 550.0)), [Verdict::WithinNoise; 2]);
+        assert_eq!(verdicts(&run(900.0, 550.0)), [Verdict::WithinTolerance; 2]);
+        assert_eq!(verdicts(&run(1000.0, 500.0)), [Verdict::WithinNoise; 2]);
 
         let baseline = run(1000.0, 500.0);
         assert!(baseline.compare(&run(2000.0, 500.0), None).check().is_ok());

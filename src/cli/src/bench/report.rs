@@ -76,7 +76,7 @@ const DETAILS: [Column; 6] = [
 
 const BROKER: [Column; 4] = [
     Column("broker", "broker ID"),
-    Column("cpus", "CPU time divided by elapsed time"),
+    Column("cpus_used", "CPU time divided by elapsed time"),
     Column("cpu_us_per_record", "CPU time per record, in microseconds"),
     Column("p99_stages", "longest stages of a produce request at p99"),
 ];
@@ -86,13 +86,16 @@ const STAGES_SHOWN: usize = 3;
 const CHANGE: [Column; 6] = [
     Column("measure", "produce or end-to-end"),
     Column("metric", "name of the result"),
-    Column("baseline", "value in the baseline"),
-    Column("now", "value in this run"),
+    Column("baseline", "value in the median tenth of the baseline"),
+    Column("now", "value in the median tenth of this run"),
     Column(
         "change",
-        "change of the median tenth of the run, with its 95% confidence interval",
+        "relative change, with its 95% confidence interval",
     ),
-    Column("verdict", "better, worse, within noise or too few records"),
+    Column(
+        "verdict",
+        "better, worse, within noise, within tolerance or too few records",
+    ),
 ];
 
 fn load_values(workload: &Workload) -> Row {
@@ -227,11 +230,17 @@ pub(super) fn print(
         output.print_sections(&RESULT, rows.collect(), [brokers, baseline], |_| None)?;
     }
 
-    for setting in comparison
-        .iter()
-        .flat_map(|comparison| &comparison.settings)
-    {
-        notice!("changed since the baseline: {setting}");
+    if let Some(comparison) = comparison {
+        notice!(
+            "compared the median tenth of each run, with a tolerance of {}%",
+            comparison.tolerance_percent
+        );
+        for cpu_time in &comparison.cpu_times {
+            notice!("{cpu_time}");
+        }
+        for setting in &comparison.settings {
+            notice!("changed since the baseline: {setting}");
+        }
     }
     if run.is_limited_by_generator() {
         notice!(
@@ -335,6 +344,11 @@ pub(super) fn check(run: &BenchRun) -> anyhow::Result<()> {
          for those that did not finish"
     );
     if !run.result.errors.is_empty() {
+        // Without responses, a closed connection is the only sign that records were rejected.
+        anyhow::ensure!(
+            run.plan.workload.acks != 0,
+            "records may have been lost, which --acks 0 does not report; use --acks 1 to see why"
+        );
         notice!("the retries after these errors count as latency");
     }
     Ok(())

@@ -76,7 +76,7 @@ impl<'a> Runner<'a> {
     pub(super) fn run(&self, plan: BenchPlan, drain: Duration) -> anyhow::Result<BenchRun> {
         let topic = format!("{TOPIC_PREFIX}{:016x}", u64::from_ne_bytes(random_bytes()));
         notice!(
-            "{}: {}, {:?} after a {:?} warm-up, on the temporary topic {topic}",
+            "load {}: {}, {:?} after a {:?} warm-up, on the temporary topic {topic}",
             plan.profile,
             plan.workload,
             plan.timing.duration,

@@ -1,7 +1,8 @@
 //! Chooses the rates that `bench --max-p99` tries.
 //!
 //! The search multiplies or divides the rate by four until one rate has met the limit and another
-//! has missed it, and then bisects the range between them.
+//! has missed it, and then bisects the range between them. One stall of the host can spoil a run, so
+//! a rate counts as missed only if it misses twice.
 
 use tailwater_load::workload::RATE_MAX;
 
@@ -16,6 +17,8 @@ pub(super) struct RateSearch {
     first: u64,
     highest_met: Option<u64>,
     lowest_missed: Option<u64>,
+    /// Whether the next rate has already missed the limit once.
+    is_second_try: bool,
 }
 
 impl RateSearch {
@@ -24,6 +27,7 @@ impl RateSearch {
             first,
             highest_met: None,
             lowest_missed: None,
+            is_second_try: false,
         }
     }
 
@@ -44,10 +48,13 @@ impl RateSearch {
 
     /// Records the outcome for the rate that [`RateSearch::next_rate`] returned.
     pub(super) fn record(&mut self, rate: u64, is_met: bool) {
+        let was_second_try = std::mem::take(&mut self.is_second_try);
         if is_met {
             self.highest_met = Some(rate);
-        } else {
+        } else if was_second_try {
             self.lowest_missed = Some(rate);
+        } else {
+            self.is_second_try = true;
         }
     }
 }
@@ -58,7 +65,7 @@ mod tests {
 
     fn highest_rate(first: u64, capacity: u64) -> Option<u64> {
         let mut search = RateSearch::new(first);
-        for _ in 0..20 {
+        for _ in 0..40 {
             let Some(rate) = search.next_rate() else {
                 return search.highest_met;
             };
@@ -75,6 +82,15 @@ mod tests {
                 assert!(found <= capacity && found as f64 * 1.1 >= capacity as f64);
             }
         }
+    }
+
+    #[test]
+    fn one_spoiled_run_does_not_end_the_ascent() {
+        let mut search = RateSearch::new(1_000);
+        search.record(1_000, false);
+        assert_eq!(search.next_rate(), Some(1_000));
+        search.record(1_000, true);
+        assert_eq!(search.next_rate(), Some(4_000));
     }
 
     #[test]

@@ -316,7 +316,9 @@ impl Tune {
         for number in [SIGINT, SIGTERM, SIGHUP, SIGQUIT] {
             signal_hook::flag::register_usize(number, Arc::clone(&setup.signal), number as usize)?;
         }
-        notice!("experimenting with {workload}");
+        let time_left = setup.deadline.saturating_duration_since(Instant::now());
+        let seconds = time_left.as_secs();
+        notice!("experimenting for up to {seconds} s with {workload}");
         let mut lab = HostLab::new(setup, workload.clone())?;
 
         // Two first trials show whether the workload runs at all, and how long a trial takes once

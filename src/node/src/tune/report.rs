@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tailwater_load::histogram::LatencyHistogram;
 use tailwater_load::report::chart::{Axis, Chart, Line};
 use tailwater_load::report::number;
 use tailwater_load::report::page::Page;
@@ -16,11 +15,14 @@ use tailwater_terminal::{IS_OPTIMIZED, UNOPTIMIZED, version};
 use super::disk::DiskSpeed;
 use super::host;
 use super::sweep::{CONFIRMATION, Findings};
-use super::verdict::{BrokerFlags, Candidate, Experiment, TuneGoal};
+use super::verdict::{BrokerFlags, Candidate, Experiment, TuneGoal, Verdict};
 use crate::report_format::json_rows;
 
 /// The first line of the configuration file, by which a later run knows that it may replace it.
 pub(super) const FILE_HEADER: &str = "# Written by `tailwater tune`.";
+
+/// The smallest relative gain that the report warns of, if the noise may hide it.
+const HIDDEN_GAIN_MIN: f64 = 0.15;
 
 const COLUMNS: [Column; 8] = [
     Column("setting", "the setting that varies"),
@@ -28,7 +30,7 @@ const COLUMNS: [Column; 8] = [
     Column("rounds", "rounds that count"),
     Column("p99_us", "median of the rounds' p99 latencies"),
     Column("records_per_s", "median throughput"),
-    Column("cpu_us", "median CPU time of the broker per record"),
+    Column("cpu_us_per_record", "median CPU time of the broker"),
     Column("change", "change of the goal's metric, with its interval"),
     Column("verdict", "what follows from it"),
 ];
@@ -121,10 +123,16 @@ impl TuneReport {
 
         sentences.push(format!("Workload: {}.", self.workload));
         sentences.push(format!(
-            "Each change is that of the {} against the default, with its 95% confidence interval.",
+            "Each change is that of the {}, with its 95% confidence interval.",
             self.goal.metric()
         ));
-        sentences.push("Each sweep starts from the winners of the earlier ones.".to_owned());
+        sentences.push("Each sweep compares with the winners of the earlier ones.".to_owned());
+        if let Some(hidden) = self.largest_hidden_gain() {
+            sentences.push(format!(
+                "The noise could hide a gain of up to {:.0}%. A larger --budget narrows that.",
+                100.0 * hidden
+            ));
+        }
         if !IS_OPTIMIZED {
             sentences.push(format!("Warning: this is an {UNOPTIMIZED}."));
         }
@@ -138,6 +146,26 @@ impl TuneReport {
             sentences.push(format!("Warning: the experiments ended early: {reason}."));
         }
         sentences
+    }
+
+    /// Returns the largest relative gain that the interval of an undecided candidate includes, if
+    /// that is enough to matter.
+    fn largest_hidden_gain(&self) -> Option<f64> {
+        let mut largest: f64 = 0.0;
+        for experiment in &self.findings.experiments {
+            for challenger in &experiment.challengers {
+                let judgement = experiment.judge(challenger);
+                if let Some(ratio) = judgement.ratio
+                    && judgement.verdict == Verdict::WithinNoise
+                {
+                    largest = largest.max(match self.goal {
+                        TuneGoal::P99 | TuneGoal::Cpu => 1.0 - ratio.low,
+                        TuneGoal::Throughput => ratio.high - 1.0,
+                    });
+                }
+            }
+        }
+        (largest >= HIDDEN_GAIN_MIN).then_some(largest)
     }
 
     /// Returns the sentence that sums up the experiments.
@@ -318,7 +346,7 @@ impl TuneReport {
     }
 }
 
-/// Describes how a challenger did, as in `better, 410 instead of 520, -21% (-31% to -12%)`.
+/// Describes how a challenger did, as in `better, 410 instead of 520 us, -21% (-31% to -12%)`.
 fn outcome(experiment: &Experiment, challenger: &Candidate) -> String {
     let judgement = experiment.judge(challenger);
     let median = |candidate: &Candidate| candidate.median(|trial| experiment.goal.value(trial));
@@ -328,10 +356,11 @@ fn outcome(experiment: &Experiment, challenger: &Candidate) -> String {
         median(&experiment.incumbent),
     ) {
         (Some(ratio), Some(ours), Some(theirs)) => format!(
-            "{}, {} instead of {}, {} in {} rounds",
+            "{}, {} instead of {} {}, {} in {} rounds",
             judgement.verdict,
             number(ours),
             number(theirs),
+            experiment.goal.unit(),
             ratio.percentages(),
             ratio.rounds
         ),
@@ -341,18 +370,15 @@ fn outcome(experiment: &Experiment, challenger: &Candidate) -> String {
 
 /// Returns the values of [`COLUMNS`] for each candidate.
 fn rows_of(experiment: &Experiment) -> Vec<Row> {
+    let whole = |value: f64| value.round() as u64;
     let row = |candidate: &Candidate, change: Option<String>, verdict: Option<String>| {
         let cpu_us = candidate.median(|trial| trial.cpu_us_per_record);
         vec![
             json!(experiment.name),
             json!(candidate.label()),
             json!(candidate.undisturbed().count()),
-            json!(candidate.median(|trial| trial.p99_us).map(|us| us as u64)),
-            json!(
-                candidate
-                    .median(|trial| trial.records_per_s)
-                    .map(|rate| rate as u64)
-            ),
+            json!(candidate.median(|trial| trial.p99_us).map(whole)),
+            json!(candidate.median(|trial| trial.records_per_s).map(whole)),
             json!(cpu_us.map(|us| (us * 100.0).round() / 100.0)),
             json!(change),
             json!(verdict),
@@ -368,23 +394,24 @@ fn rows_of(experiment: &Experiment) -> Vec<Row> {
     rows
 }
 
-/// Returns the chart of each candidate's latencies in all rounds that count.
+/// Returns the chart of each candidate's latencies in the round with its median p99. Merging the
+/// rounds would let one stall decide the tail, and so contradict the table.
 fn latency_curves(experiment: &Experiment) -> Chart {
     let mut lines = Vec::new();
     for candidate in [&experiment.incumbent]
         .into_iter()
         .chain(&experiment.challengers)
     {
-        let mut merged = LatencyHistogram::default();
-        for trial in candidate.undisturbed() {
-            merged.merge(&trial.latencies);
-        }
-        if !merged.is_empty() {
-            lines.push(Line::percentiles(candidate.label(), &merged));
+        let mut trials = Vec::from_iter(candidate.undisturbed());
+        trials.sort_by(|left, right| left.p99_us.total_cmp(&right.p99_us));
+        if let Some(median) = trials.get(trials.len() / 2)
+            && !median.latencies.is_empty()
+        {
+            lines.push(Line::percentiles(candidate.label(), &median.latencies));
         }
     }
     Chart {
-        title: "Latency".to_owned(),
+        title: "Latency in the median round".to_owned(),
         unit: "us".to_owned(),
         x_title: "percentile".to_owned(),
         x: Axis::percentiles(),
@@ -476,7 +503,9 @@ mod tests {
         ];
         assert_eq!(settings(&toml), expected);
         assert!(
-            toml.contains("better, 800 instead of 1,000, -20% (-20% to -20%) in 6 rounds\nengine")
+            toml.contains(
+                "better, 800 instead of 1,000 us, -20% (-20% to -20%) in 6 rounds\nengine"
+            )
         );
         assert!(toml.contains("poll keeps its default:\n#   poll=spin: within noise"));
 

@@ -223,7 +223,10 @@ fn run_experiment(
     let mut experiment = Experiment {
         name: sweep.name,
         goal,
-        incumbent: Candidate::default(),
+        incumbent: Candidate {
+            flags: findings.chosen.clone(),
+            ..Candidate::default()
+        },
         challengers: challengers.collect(),
         cut_short: findings.stopped.clone(),
     };

@@ -41,12 +41,19 @@ pub(super) enum TuneGoal {
 }
 
 impl TuneGoal {
-    /// Returns the name of the goal's metric, with its unit.
+    /// Returns the name of the goal's metric.
     pub(super) fn metric(self) -> &'static str {
         match self {
-            Self::P99 => "p99 latency in us",
+            Self::P99 => "p99 latency",
             Self::Throughput => "records per second",
-            Self::Cpu => "CPU time per record in us",
+            Self::Cpu => "CPU time per record",
+        }
+    }
+
+    pub(super) fn unit(self) -> &'static str {
+        match self {
+            Self::P99 | Self::Cpu => "us",
+            Self::Throughput => "records/s",
         }
     }
 
@@ -92,7 +99,7 @@ pub(super) struct Trial {
 /// A set of flags, and its results.
 #[derive(Debug, Default)]
 pub(super) struct Candidate {
-    /// The flags that differ from the incumbent's.
+    /// A challenger's flags in addition to the incumbent's, which are the earlier winners.
     pub(super) flags: BrokerFlags,
     /// One trial for each round, until a failure.
     pub(super) trials: Vec<Trial>,
