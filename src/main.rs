@@ -12,6 +12,10 @@ mod binary;
 
 use std::process::ExitCode;
 
+// This dependency only unifies the features of the others.
+#[cfg(feature = "tools")]
+use workspace_hack as _;
+
 #[global_allocator]
 static ALLOCATOR: tailwater_shards::CachingAllocator = tailwater_shards::CachingAllocator;
 

@@ -25,6 +25,8 @@ jobs:
         with: {persist-credentials: false}
       - uses: mamba-org/setup-micromamba@v2
         with: {init-shell: none}
+      - uses: actions/setup-python@v6
+        with: {python-version-file: .python-version}
       - name: Let the build read the commit and its time
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: packaging/build

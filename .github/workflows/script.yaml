@@ -28,6 +28,15 @@ jobs:
         with: {persist-credentials: false}
       - uses: mamba-org/setup-micromamba@v2
         with: {init-shell: none}
+      # Debian's own versions of these are too old.
+      - uses: actions/setup-python@v6
+        with: {python-version-file: .python-version}
+      - uses: actions/setup-go@v6
+        with: {go-version: "1.27", cache: false}
+      - uses: actions/setup-java@v5
+        with: {distribution: temurin, java-version: "25"}
+      - uses: actions/setup-node@v5
+        with: {node-version: "26"}
       - id: toolchain
         run: echo "version=$(rustc --version | cut -d' ' -f2)" >>"$GITHUB_OUTPUT"
       # The cache is saved once for each lock file, because the third-party crates are what it can reuse.

@@ -33,6 +33,9 @@ mod workloads;
 
 use tailwater_load::{generator as load, histogram, statistics};
 
+// This dependency only unifies the features of the others.
+use workspace_hack as _;
+
 fn main() -> anyhow::Result<()> {
     cli::run()
 }

@@ -1,5 +1,5 @@
 module tailwater/perf/gateways
 
-go 1.26.0
+go 1.27
 
 require github.com/Azure/go-amqp v1.7.0

@@ -87,7 +87,7 @@ impl Filesystem for CloudVolume {
         reply.attr(&Duration::from_secs(3600), &attr);
     }
 
-    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         raise_priority();
         reply.opened(FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
     }

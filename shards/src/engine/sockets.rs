@@ -115,7 +115,7 @@ impl Descriptor<'_> {
     /// Sends as many bytes as fit in the socket buffer, without blocking.
     pub(super) fn send(self, bufs: &[impl Deref<Target = [u8]>]) -> rustix::io::Result<usize> {
         let bufs = bufs.iter().filter(|buf| !buf.is_empty()).take(SLICES_MAX);
-        let slices: SmallVec<[_; SLICES_ON_STACK]> = bufs.map(|buf| IoSlice::new(buf)).collect();
+        let slices: SmallVec<_, SLICES_ON_STACK> = bufs.map(|buf| IoSlice::new(buf)).collect();
         let flags = SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
         rustix::io::retry_on_intr(|| match &slices[..] {
             [] => Ok(0),

@@ -59,4 +59,4 @@ pub use schema_ids::{SchemaLogChunk, SchemaLogClient, SchemaLogPosition, SchemaL
 pub use tailwater_coordinator::Owner;
 
 /// A list that usually has one item and then needs no allocation.
-pub type Parts<T> = smallvec::SmallVec<[T; 1]>;
+pub type Parts<T> = smallvec::SmallVec<T, 1>;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 use serde_json::json;
 use tailwater_client::{
     Committed, Consumer, Group, Lag, OffsetLookup, OffsetQuery, TopicPartition, block_on, now_ms,
@@ -513,7 +513,7 @@ impl ShowLag {
 impl ResetTarget {
     fn parse(&self) -> Result<OffsetSpec, Usage> {
         if let Some(to) = &self.to {
-            return match Range::parse(to, &Zoned::now())? {
+            return match Range::parse(to, &ZonedDateTime::now())? {
                 Range { from, to: None } => Ok(from),
                 _ => Err(Usage(
                     "--to takes a single offset or time, not a range".to_owned(),
@@ -522,7 +522,7 @@ impl ResetTarget {
         }
 
         if let Some(time) = &self.to_datetime {
-            let now = Timestamp::now().to_zoned(TimeZone::UTC);
+            let now = Timestamp::now().to_zoned_datetime(TimeZone::UTC);
             return times::parse_time(time, &now).map(OffsetSpec::At);
         }
 

@@ -1,7 +1,7 @@
 //! Parses offset and time ranges: `start`, `end`, `-5`, `+5`, `100:200`, `@-1m:end`,
 //! `@2026-01-15T14:30`.
 
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use tailwater_terminal::Usage;
 
 use crate::times;
@@ -28,7 +28,7 @@ pub(crate) struct Range {
 }
 
 impl Range {
-    pub(crate) fn parse(text: &str, now: &Zoned) -> Result<Self, Usage> {
+    pub(crate) fn parse(text: &str, now: &ZonedDateTime) -> Result<Self, Usage> {
         if let Some(times) = text.strip_prefix('@') {
             return between_times(times, now);
         }
@@ -70,7 +70,7 @@ fn parse_offset(text: &str) -> Result<OffsetSpec, Usage> {
 
 /// Parses a time or a time range. Times contain colons too, so a range is split at the first colon
 /// that leaves a valid time on both sides.
-fn between_times(text: &str, now: &Zoned) -> Result<Range, Usage> {
+fn between_times(text: &str, now: &ZonedDateTime) -> Result<Range, Usage> {
     let at = |text: &str| match text {
         "end" => Ok(OffsetSpec::End),
         _ => times::parse_time(text, now).map(OffsetSpec::At),
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn parses_offset_and_time_ranges() {
-        let now: Zoned = "2026-03-02T10:00:00+00:00[UTC]".parse().unwrap();
+        let now: ZonedDateTime = "2026-03-02T10:00:00+00:00[UTC]".parse().unwrap();
         let hour = 1_772_445_600_000 - 3_600_000;
         for (text, from, to) in [
             ("start", OffsetSpec::Start, None),

@@ -1,20 +1,20 @@
 //! Parses absolute and relative times.
 
 use jiff::civil::DateTime;
-use jiff::{Span, Timestamp, ToSpan, Zoned};
+use jiff::{Span, Timestamp, ToSpan, ZonedDateTime};
 use tailwater_terminal::Usage;
 
 /// Parses a time into Unix milliseconds. Accepts `now`, `today`, `yesterday`, `-5m` (five minutes
 /// ago), `2026-01-15T14:30` (local time), `2026-01-15T14:30Z`, or Unix milliseconds.
-pub(crate) fn parse_time(text: &str, now: &Zoned) -> Result<i64, Usage> {
+pub(crate) fn parse_time(text: &str, now: &ZonedDateTime) -> Result<i64, Usage> {
     let invalid = || {
         Usage(format!(
             "invalid time `{text}`: expected a value such as yesterday, -5m, 2026-01-15T14:30 or \
              Unix milliseconds"
         ))
     };
-    let ms = |at: &Zoned| at.timestamp().as_millisecond();
-    let day = |at: &Zoned| at.start_of_day().map(|at| ms(&at)).map_err(|_| invalid());
+    let ms = |at: &ZonedDateTime| at.timestamp().as_millisecond();
+    let day = |at: &ZonedDateTime| at.start_of_day().map(|at| ms(&at)).map_err(|_| invalid());
 
     // Try the relative forms first.
     match text {
@@ -36,14 +36,14 @@ pub(crate) fn parse_time(text: &str, now: &Zoned) -> Result<i64, Usage> {
     }
     let civil: DateTime = text.parse().map_err(|_| invalid())?;
     let at = civil
-        .to_zoned(now.time_zone().clone())
+        .to_zoned_datetime(now.time_zone().clone())
         .map_err(|_| invalid())?;
     Ok(ms(&at))
 }
 
 /// Returns the Unix time in milliseconds that lies `span` before `now`, for a span such as `5m`,
 /// `1h30m` or `2 days`.
-pub(crate) fn time_before(span: &str, now: &Zoned) -> Option<i64> {
+pub(crate) fn time_before(span: &str, now: &ZonedDateTime) -> Option<i64> {
     let span: Span = span.parse().ok()?;
     let at = now.checked_sub(span).ok()?;
     (at <= *now).then(|| at.timestamp().as_millisecond())
@@ -59,7 +59,7 @@ mod tests {
 
     #[test]
     fn parses_absolute_and_relative_times() {
-        let now: Zoned = "2026-03-02T10:00:00+01:00[Europe/Berlin]".parse().unwrap();
+        let now: ZonedDateTime = "2026-03-02T10:00:00+01:00[Europe/Berlin]".parse().unwrap();
         let at = |text: &str| parse_time(text, &now).map(shown).unwrap_or_default();
         assert_eq!(at("now"), "2026-03-02T09:00:00.000Z");
         assert_eq!(at("-1h30m"), "2026-03-02T07:30:00.000Z");

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use serde_json::json;
 use tailwater_client::{ConfigChange, ConfigResource, NewTopic, Topic, block_on};
 use tailwater_metadata::Budget;
@@ -442,7 +442,7 @@ impl Trim {
     /// Returns the partitions that have records to delete, with their current and new log start
     /// offsets.
     fn changes(&self) -> anyhow::Result<Vec<ResolvedOffset>> {
-        let spec = match Range::parse(&self.before, &Zoned::now())? {
+        let spec = match Range::parse(&self.before, &ZonedDateTime::now())? {
             Range {
                 from: OffsetSpec::AfterStart(_),
                 ..

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 use serde_json::json;
 use tailwater_client::{
     Cluster, ErrorCode, OpenTransaction, TopicPartition, TransactionDescription, block_on,
@@ -342,7 +342,7 @@ impl FindHanging {
 
     fn run(&self) -> anyhow::Result<()> {
         let age = &self.older_than;
-        let before_ms = times::time_before(age, &Zoned::now()).ok_or_else(|| {
+        let before_ms = times::time_before(age, &ZonedDateTime::now()).ok_or_else(|| {
             Usage(format!(
                 "invalid duration `{age}`: expected a value such as 15m or 2h"
             ))
@@ -441,7 +441,7 @@ impl Abort {
 
             // The listing omits the transactional IDs that the user may not describe, so a recent
             // write suggests an owner that the user cannot see.
-            let before_ms = times::time_before(TRANSACTION_TIMEOUT_MAX, &Zoned::now());
+            let before_ms = times::time_before(TRANSACTION_TIMEOUT_MAX, &ZonedDateTime::now());
             if open
                 .iter()
                 .any(|transaction| Some(transaction.last_write_ms) > before_ms)

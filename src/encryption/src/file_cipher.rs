@@ -217,8 +217,8 @@ impl Masks {
     /// itself, and each later mask from the one `STRIDE` places before it.
     #[inline(always)]
     fn fill(&mut self, tweak: u128) {
-        for index in 0..Self::STRIDE {
-            self.0[index] = times_x_to_the([tweak as u64, (tweak >> 64) as u64], index);
+        for (index, mask) in self.0[..Self::STRIDE].iter_mut().enumerate() {
+            *mask = times_x_to_the([tweak as u64, (tweak >> 64) as u64], index);
         }
         for index in Self::STRIDE..UNIT_BLOCKS {
             self.0[index] = times_x_to_the(self.0[index - Self::STRIDE], Self::STRIDE);

@@ -3,7 +3,7 @@
 //! what they lead and follow.
 
 use serde::{Deserialize, Serialize};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use tailwater_codec::DecodeError;
 use tailwater_codec::disk::{Reader, Writer};
 use tailwater_mutant::{self as mutant, Mutant};
@@ -11,7 +11,7 @@ use tailwater_mutant::{self as mutant, Mutant};
 use crate::Topic;
 
 /// A list of broker IDs. The usual replication factors need no allocation.
-pub type BrokerIds = SmallVec<[i32; 4]>;
+pub type BrokerIds = SmallVec<i32, 4>;
 
 /// The encoded size of a state whose lists are empty.
 pub(crate) const STATE_BYTES_MIN: usize = 10 * 4 + 1;
@@ -81,7 +81,7 @@ impl PartitionState {
     #[inline]
     pub fn unreplicated(topic: &Topic, partition: i32, generation: u64, leader: i32) -> Self {
         let epoch = leader_epoch(topic, partition, generation);
-        Self::new(smallvec![leader], smallvec![leader], epoch)
+        Self::new(SmallVec::from([leader]), SmallVec::from([leader]), epoch)
     }
 
     /// Creates the state of a new partition, which the first member of `isr` leads.

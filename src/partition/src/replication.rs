@@ -161,7 +161,7 @@ impl Partition {
     }
 
     /// Returns the status of each follower. Empty unless this replica is the leader.
-    pub fn followers(&self) -> smallvec::SmallVec<[FollowerStatus; 4]> {
+    pub fn followers(&self) -> smallvec::SmallVec<FollowerStatus, 4> {
         let Some(replica) = self.replica() else {
             return smallvec::SmallVec::new();
         };

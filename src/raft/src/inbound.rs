@@ -27,7 +27,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{FutureExt, poll};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use openraft::{AsyncRuntime, LogIdOptionExt, RaftState};
 use tailwater_shards::mutant::{self, Mutant};
@@ -156,10 +156,13 @@ impl Inbound {
                 previous,
                 committed,
             } => self.heartbeat(vote, previous, committed).await,
-            Body::Vote { last, is_transfer } => {
+            Body::Vote {
+                last,
+                transfer_from,
+            } => {
                 self.check(move |state| check_term(state, &vote)).await?;
                 let mut request = VoteRequest::new(vote, last);
-                request.leadership_transfer = is_transfer;
+                request.leadership_transfer_from = transfer_from;
                 self.raft.vote(request).await.map(ballot).map_err(stopped)
             }
             // Refuse the pre-vote while the last election may still be waiting for a disk. On slow
@@ -269,12 +272,9 @@ impl Inbound {
         };
 
         Ok(match response.map_err(stopped)? {
-            AppendEntriesResponse::Success => Response::Accepted,
-            AppendEntriesResponse::Conflict => Response::Conflict,
-            AppendEntriesResponse::HigherVote(later) => Response::Superseded(later),
-            AppendEntriesResponse::PartialSuccess(_) => {
-                unreachable!("openraft appends all entries of a request or none")
-            }
+            Ok(_) => Response::Accepted,
+            Err(AppendError::Conflict { .. }) => Response::Conflict,
+            Err(AppendError::HigherVote(later)) => Response::Superseded(later),
         })
     }
 

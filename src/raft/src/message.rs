@@ -65,10 +65,11 @@ pub(crate) enum Body {
         previous: Option<LogId>,
         committed: u64,
     },
-    /// A candidate's request for a vote. `is_transfer` is set if the leader asked for the election.
+    /// A candidate's request for a vote. If a leader asked for the election, `transfer_from` is its
+    /// vote.
     Vote {
         last: Option<LogId>,
-        is_transfer: bool,
+        transfer_from: Option<Vote>,
     },
     /// A request to report whether a vote would be granted (KIP-996).
     PreVote { last: Option<LogId> },
@@ -119,10 +120,13 @@ impl Request {
                 previous.encode(w);
                 w.u64(*committed);
             }
-            Body::Vote { last, is_transfer } => {
+            Body::Vote {
+                last,
+                transfer_from,
+            } => {
                 w.u8(request_tag::VOTE);
                 last.encode(w);
-                is_transfer.encode(w);
+                transfer_from.encode(w);
             }
             Body::PreVote { last } => {
                 w.u8(request_tag::PRE_VOTE);
@@ -169,7 +173,7 @@ impl Request {
             },
             request_tag::VOTE => Body::Vote {
                 last: decode_position(r, term)?,
-                is_transfer: bool::decode(r)?,
+                transfer_from: Option::decode(r)?,
             },
             request_tag::PRE_VOTE => Body::PreVote {
                 last: decode_position(r, term)?,

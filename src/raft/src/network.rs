@@ -24,7 +24,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::WatchReceiverOf;
@@ -318,9 +318,10 @@ impl RaftNetworkV2<Types> for Peer {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let vote = request.vote;
         let previous = request.prev_log_id;
+        let last = request.entries.last().map(|entry| entry.log_id);
         let committed = request.leader_commit.next_index();
 
         let response = if self.sends_heartbeats {
@@ -341,14 +342,17 @@ impl RaftNetworkV2<Types> for Peer {
         };
 
         match response {
-            Response::Accepted => Ok(AppendEntriesResponse::Success),
+            Response::Accepted => Ok(Ok(last.or(previous))),
             // A conflict at an acknowledged entry is invalid, because a member cannot lose such an
             // entry.
-            Response::Conflict if previous.is_some_and(|id| !self.has_acknowledged(id)) => {
-                Ok(AppendEntriesResponse::Conflict)
+            Response::Conflict
+                if let Some(log_id) = previous
+                    && !self.has_acknowledged(log_id) =>
+            {
+                Ok(Err(AppendError::Conflict { log_id, hint: None }))
             }
             Response::Superseded(later) if supersedes(&later, &vote, vote.leader_id.term) => {
-                Ok(AppendEntriesResponse::HigherVote(later))
+                Ok(Err(AppendError::HigherVote(later)))
             }
             response => Err(unexpected(&response).into()),
         }
@@ -361,7 +365,7 @@ impl RaftNetworkV2<Types> for Peer {
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let body = Body::Vote {
             last: request.last_log_id,
-            is_transfer: request.leadership_transfer,
+            transfer_from: request.leadership_transfer_from,
         };
         let term = request.vote.leader_id.term;
         // The response waits for the voter's disk. openraft would discard it after one election

@@ -110,11 +110,11 @@ impl Bucket {
         let add_cost = |paid_at_ns: u64| paid_at_ns.max(now_ns).saturating_add(cost_ns);
         let updated =
             self.paid_at_ns
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |paid_at_ns| {
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, |paid_at_ns| {
                     Some(add_cost(paid_at_ns))
                 });
 
-        // `fetch_update` returns the previous value, so compute the stored value again.
+        // `try_update` returns the previous value, so compute the stored value again.
         let (Ok(previous_ns) | Err(previous_ns)) = updated;
         let debt_ns = add_cost(previous_ns).saturating_sub(now_ns);
         Duration::from_nanos(debt_ns.saturating_sub(window_ns))
@@ -127,7 +127,7 @@ impl Bucket {
             Some(now_ns.saturating_add(debt.min(COST_NS_MAX) as u64))
         };
         let order = Ordering::Relaxed;
-        let _had_debt = self.paid_at_ns.fetch_update(order, order, rescale);
+        let _had_debt = self.paid_at_ns.try_update(order, order, rescale);
     }
 
     /// Returns the remaining throttle time, without recording any usage.

@@ -19,8 +19,8 @@ use bytes::Bytes;
 #[cfg(any(test, feature = "fuzzing"))]
 use crate::prevalidate::response::by_key::ResponseCodec;
 use crate::{
-    Encoded, RequestHeader, WireError, cluster_rpc, flexible, markers, messages as m, newest,
-    offsets, request, response,
+    Encoded, RequestHeader, WireError, cluster_rpc, flexible, markers, messages as m, request,
+    response,
 };
 
 /// An inclusive range of API versions, `min..=max`.
@@ -210,15 +210,10 @@ api_table! {
         read by |header: &RequestHeader, body| m::FetchRequest::decode(header.version, &body),
         written by |message: m::FetchResponse, header| message.encode(header),
         measured by |response: &m::FetchResponse, header| Ok(response.clone().encode(header)?.total_bytes);
-    ListOffsets(ListOffsetsRequest, ListOffsetsResponse) = 2: 1-11, flexible from 6,
-        read by newest::decode,
-        written by newest::encode,
-        measured by newest::measure;
+    ListOffsets(ListOffsetsRequest, ListOffsetsResponse) = 2: 1-11, flexible from 6;
     Metadata(MetadataRequest, MetadataResponse) = 3: 0-13, flexible from 9;
-    OffsetCommit(OffsetCommitRequest, OffsetCommitResponse) = 8: 2-10, flexible from 8,
-        read by offsets::offset_commit;
-    OffsetFetch(OffsetFetchRequest, OffsetFetchResponse) = 9: 1-10, flexible from 6,
-        read by offsets::offset_fetch;
+    OffsetCommit(OffsetCommitRequest, OffsetCommitResponse) = 8: 2-10, flexible from 8;
+    OffsetFetch(OffsetFetchRequest, OffsetFetchResponse) = 9: 1-10, flexible from 6;
     FindCoordinator(FindCoordinatorRequest, FindCoordinatorResponse) = 10: 0-6, flexible from 3;
     JoinGroup(JoinGroupRequest, JoinGroupResponse) = 11: 0-9, flexible from 6;
     Heartbeat(HeartbeatRequest, HeartbeatResponse) = 12: 0-4, flexible from 4;
@@ -228,9 +223,7 @@ api_table! {
     ListGroups(ListGroupsRequest, ListGroupsResponse) = 16: 0-5, flexible from 3;
     SaslHandshake(SaslHandshakeRequest, SaslHandshakeResponse) = 17: 0-1, flexible from 2, throttled never;
     ApiVersions(ApiVersionsRequest, ApiVersionsResponse) = 18: 0-5, flexible from 3,
-        read by m::ApiVersionsRequest::decode,
-        written by newest::encode,
-        measured by newest::measure;
+        read by m::ApiVersionsRequest::decode;
     CreateTopics(CreateTopicsRequest, CreateTopicsResponse) = 19: 2-7, flexible from 5;
     DeleteTopics(DeleteTopicsRequest, DeleteTopicsResponse) = 20: 1-6, flexible from 4;
     DeleteRecords(DeleteRecordsRequest, DeleteRecordsResponse) = 21: 0-2, flexible from 2;
@@ -240,7 +233,7 @@ api_table! {
     AddOffsetsToTxn(AddOffsetsToTxnRequest, AddOffsetsToTxnResponse) = 25: 0-4, flexible from 3;
     EndTxn(EndTxnRequest, EndTxnResponse) = 26: 0-5, flexible from 3;
     WriteTxnMarkers(WriteTxnMarkersRequest, WriteTxnMarkersResponse) = 27: 1-2, flexible from 1,
-        read by markers::write_txn_markers, written by newest::encode, measured by newest::measure, throttled never;
+        read by markers::write_txn_markers, throttled never;
     TxnOffsetCommit(TxnOffsetCommitRequest, TxnOffsetCommitResponse) = 28: 0-6, flexible from 3,
         read by m::TxnOffsetCommitRequest::decode,
         written by |response: m::TxnOffsetCommitResponse, header| Ok(response.encode(header)),
@@ -251,10 +244,7 @@ api_table! {
     DescribeConfigs(DescribeConfigsRequest, DescribeConfigsResponse) = 32: 1-4, flexible from 4;
     AlterConfigs(AlterConfigsRequest, AlterConfigsResponse) = 33: 0-2, flexible from 2;
     AlterReplicaLogDirs(AlterReplicaLogDirsRequest, AlterReplicaLogDirsResponse) = 34: 1-2, flexible from 2;
-    DescribeLogDirs(DescribeLogDirsRequest, DescribeLogDirsResponse) = 35: 1-5, flexible from 2,
-        read by newest::decode,
-        written by newest::encode_log_dirs,
-        measured by newest::measure;
+    DescribeLogDirs(DescribeLogDirsRequest, DescribeLogDirsResponse) = 35: 1-5, flexible from 2;
     SaslAuthenticate(SaslAuthenticateRequest, SaslAuthenticateResponse) = 36: 0-2, flexible from 2, throttled never;
     CreatePartitions(CreatePartitionsRequest, CreatePartitionsResponse) = 37: 0-3, flexible from 2;
     CreateDelegationToken(CreateDelegationTokenRequest, CreateDelegationTokenResponse) = 38: 1-3, flexible from 2;
@@ -262,7 +252,6 @@ api_table! {
     ExpireDelegationToken(ExpireDelegationTokenRequest, ExpireDelegationTokenResponse) = 40: 1-2, flexible from 2;
     DescribeDelegationToken(DescribeDelegationTokenRequest, DescribeDelegationTokenResponse) = 41: 1-3, flexible from 2;
     DeleteGroups(DeleteGroupsRequest, DeleteGroupsResponse) = 42: 0-3, flexible from 2,
-        read by newest::decode,
         written by |response: m::DeleteGroupsResponse, header| Ok(response.encode(header)),
         measured by |response: &m::DeleteGroupsResponse, _| Ok(response.buffer_bytes());
     ElectLeaders(ElectLeadersRequest, ElectLeadersResponse) = 43: 0-2, flexible from 2;
@@ -292,10 +281,7 @@ api_table! {
     ShareFetch(ShareFetchRequest, ShareFetchResponse) = 78: 1-2, flexible from 0,
         written by flexible::encode_without_copying;
     ShareAcknowledge(ShareAcknowledgeRequest, ShareAcknowledgeResponse) = 79: 1-2, flexible from 0;
-    AddRaftVoter(AddRaftVoterRequest, AddRaftVoterResponse) = 80: 0-1, flexible from 0,
-        read by newest::decode_add_voter,
-        written by newest::encode,
-        measured by newest::measure;
+    AddRaftVoter(AddRaftVoterRequest, AddRaftVoterResponse) = 80: 0-1, flexible from 0;
     RemoveRaftVoter(RemoveRaftVoterRequest, RemoveRaftVoterResponse) = 81: 0-0, flexible from 0;
     InitializeShareGroupState(InitializeShareGroupStateRequest, InitializeShareGroupStateResponse) = 83: 0-0, flexible from 0, throttled never;
     ReadShareGroupState(ReadShareGroupStateRequest, ReadShareGroupStateResponse) = 84: 0-0, flexible from 0, throttled never;

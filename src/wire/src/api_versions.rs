@@ -1,7 +1,5 @@
 //! ApiVersions requests, and the responses that are built from the API table.
 //!
-//! The request decoder is hand-written, because the `kafka-protocol` crate lacks version 5.
-//!
 //! As in Kafka 4.4.0, a request with an unsupported version gets a version 0 response with
 //! UNSUPPORTED_VERSION and the supported versions of ApiVersions itself (KIP-511). The request
 //! handler adds features and validates the client software name.

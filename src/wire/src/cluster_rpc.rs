@@ -10,7 +10,7 @@
 //! payloads.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use smallvec::smallvec;
+use smallvec::SmallVec;
 use tailwater_codec::kafka::{LengthEncoding, Reader, Write};
 
 use crate::api::{Api, ApiKey, Versions};
@@ -95,7 +95,7 @@ pub fn encode_response(header: &RequestHeader, error_code: i16, payload: Bytes) 
     let total_bytes = start.len() + payload.len();
     set_length(&mut start, total_bytes);
     Encoded {
-        pieces: smallvec![start.freeze(), payload],
+        pieces: SmallVec::from([start.freeze(), payload]),
         total_bytes,
     }
 }

@@ -1,7 +1,6 @@
 //! The response of DeleteGroups, in all versions.
 //!
-//! It is hand-written, because the `kafka-protocol` crate lacks version 3, which adds an error
-//! message for each group.
+//! Version 3 adds an error message for each group.
 
 use bytes::{BufMut as _, BytesMut};
 use kafka_protocol::protocol::StrBytes;

@@ -34,8 +34,6 @@ pub mod frame;
 pub mod header;
 pub mod holdings;
 pub mod markers;
-pub mod newest;
-mod offsets;
 pub mod partition_traffic;
 pub mod prevalidate;
 pub mod produce;

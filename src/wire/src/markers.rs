@@ -1,10 +1,9 @@
 //! Decoding of WriteTxnMarkers requests, which a transaction coordinator sends to partition leaders
 //! to commit or abort a transaction.
 //!
-//! The decoder is hand-written, because the `kafka-protocol` crate lacks version 2, which adds the
-//! transaction version. For the same reason, the nodes of a cluster send each other version 1, with
-//! a [private tagged field](FENCING_TAG) in each marker. That field carries the transaction
-//! version, and the values that let a leader reject an outdated marker.
+//! Version 2 adds the transaction version. The nodes of a cluster send each other version 1, with a
+//! [private tagged field](FENCING_TAG) in each marker. That field carries the transaction version,
+//! and the values that let a leader reject an outdated marker.
 
 use bytes::{BufMut, Bytes};
 use tailwater_codec::kafka::{LengthEncoding, Reader, Write};

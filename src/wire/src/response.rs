@@ -7,7 +7,7 @@
 
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::protocol::Encodable;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::api::Response;
 use crate::downgrade;
@@ -18,7 +18,7 @@ use crate::header::RequestHeader;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Encoded {
     /// The buffers to write, in order. Records appear as the original slices, uncopied.
-    pub pieces: SmallVec<[Bytes; 4]>,
+    pub pieces: SmallVec<Bytes, 4>,
     /// The total length of `pieces` in bytes, including the four-byte length prefix.
     pub total_bytes: usize,
 }
@@ -132,7 +132,7 @@ impl Encoded {
         let total_bytes = buffer.len();
         set_length(&mut buffer, total_bytes);
         Encoded {
-            pieces: smallvec![buffer.freeze()],
+            pieces: SmallVec::from([buffer.freeze()]),
             total_bytes,
         }
     }

@@ -102,26 +102,21 @@ pub(crate) fn encode_by_codec(request: &Request, version: i16) -> Option<Bytes> 
             )
         }
 
-        // `kafka-protocol` has only the older versions of these requests.
-        Request::ListOffsets(request) => encoded(request, version.min(10)),
-        Request::OffsetCommit(request) if version < 10 => encoded(request, version),
-        Request::OffsetFetch(request) if version < 10 => encoded(request, version),
-        Request::DescribeLogDirs(request) => encoded(request, version.min(4)),
-        Request::AddRaftVoter(request) if version == 0 => encoded(request, version),
-        Request::DeleteGroups(request) => encoded(request, version.min(2)),
-
-        // These requests, or their remaining versions, have types of their own.
+        // These requests have types of their own.
         Request::Produce(_)
         | Request::Fetch(_)
         | Request::ClusterRpc(_)
-        | Request::OffsetCommit(_)
-        | Request::OffsetFetch(_)
         | Request::ApiVersions(_)
         | Request::TxnOffsetCommit(_)
         | Request::WriteTxnMarkers(_)
-        | Request::AddRaftVoter(_)
         | Request::UnsupportedApiVersions => None,
 
+        Request::ListOffsets(request) => encoded(request, version),
+        Request::OffsetCommit(request) => encoded(request, version),
+        Request::OffsetFetch(request) => encoded(request, version),
+        Request::DescribeLogDirs(request) => encoded(request, version),
+        Request::AddRaftVoter(request) => encoded(request, version),
+        Request::DeleteGroups(request) => encoded(request, version),
         Request::FindCoordinator(request) => encoded(request, version),
         Request::JoinGroup(request) => encoded(request, version),
         Request::Heartbeat(request) => encoded(request, version),

@@ -1,7 +1,6 @@
 //! The messages of TxnOffsetCommit, in all versions.
 //!
-//! They are hand-written, because the `kafka-protocol` crate lacks version 6, which identifies
-//! topics by ID (KIP-1319).
+//! Version 6 identifies topics by ID (KIP-1319).
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use kafka_protocol::protocol::StrBytes;

@@ -231,7 +231,7 @@ fn wal_batches(path: &Path, bytes: &[u8]) -> Vec<WalBatch> {
     let mut lsn = u64_at(bytes, FILE_LSN);
     for (at, block) in (BLOCK_BYTES..)
         .step_by(BLOCK_BYTES)
-        .zip(blocks.chunks_exact(BLOCK_BYTES))
+        .zip(blocks.as_chunks::<BLOCK_BYTES>().0)
     {
         if block.starts_with(b"MCWT") && u64_at(block, BATCH_LSN) == lsn {
             let length = u64_at(block, BATCH_LENGTH) & u64::from(u32::MAX);

@@ -18,6 +18,9 @@ use tailwater_sim::{
     CORRUPT_ONE_IN, Features, Options, Stats, TieringStats, run, run_history, shrink,
 };
 
+// This dependency only unifies the features of the others.
+use workspace_hack as _;
+
 /// Run deterministic simulation tests of the broker.
 #[derive(Parser)]
 struct Arguments {

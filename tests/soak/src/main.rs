@@ -40,6 +40,9 @@ use reference::Reference;
 use report::{Phase, SoakResults};
 use stall::StallMonitor;
 
+// This dependency only unifies the features of the others.
+use workspace_hack as _;
+
 /// Soak-test the broker with hostile connections.
 #[derive(Parser)]
 struct Cli {

@@ -10,7 +10,7 @@ import pytest
 
 from system.analytics.jobs import orders
 from system.analytics.processors import signal_workers
-from system.harness.installation import CACHE, RUST_WASM
+from system.harness.installation import CACHE
 from system.services.schemas import caller, record
 
 pytestmark = pytest.mark.brokers("standalone", "kafka")
@@ -32,7 +32,6 @@ def templates(broker, cli):
         **os.environ,
         "GOOS": "wasip1",
         "GOARCH": "wasm",
-        "PATH": f"{CACHE / RUST_WASM}/env/bin:{os.environ['PATH']}",
         "CARGO_TARGET_DIR": "target",
     }
     for language, build in {

@@ -106,7 +106,7 @@ class Deployment:
             try:
                 with psycopg.connect(host=self.host, port=5433, user="admin", password=self.password) as connection:
                     return sorted(row[0] for row in connection.execute(f"SELECT writer FROM {table}"))
-            except (psycopg.errors.UndefinedTable, psycopg.errors.UndefinedColumn):
+            except psycopg.errors.UndefinedTable, psycopg.errors.UndefinedColumn:
                 return None
 
         wait_until(f"{table} has a record of each writer", lambda: writers() == WRITERS, TIMEOUT_S, 1)

@@ -36,7 +36,7 @@ class Broker:
         self.connection.socket.settimeout(timeout_s)
         try:
             return self.connection.call(key, version, value, corrupt)
-        except (Closed, Malformed):
+        except Closed, Malformed:
             self.connection.close()
             self.connection = None
             raise
@@ -103,7 +103,7 @@ def wait_until_ready(broker):
             broker.advertised()
             ready = broker.call(22, 0, {"transaction_timeout_ms": 1000})["error_code"] == 0
             return ready and bool(broker.call(3, 12, {"topics": []})["brokers"])
-        except (OSError, Closed, IndexError):
+        except OSError, Closed, IndexError:
             broker.connection = None
             return False
 

@@ -119,7 +119,7 @@ def call_rest_api(url, body=None):
     try:
         with urllib.request.urlopen(request, timeout=30) as response:
             return json.load(response)
-    except (urllib.error.URLError, ConnectionError, TimeoutError):
+    except urllib.error.URLError, ConnectionError, TimeoutError:
         return None
 
 

@@ -337,7 +337,7 @@ class Client:
                     return data
             try:
                 data = self.websocket.recv(self.timeout_s) if self.websocket else self.socket.recv(65536)
-            except (ConnectionError, ConnectionClosed, ssl.SSLEOFError):
+            except ConnectionError, ConnectionClosed, ssl.SSLEOFError:
                 data = b""
             if not data:
                 raise Closed(self.pending[-3:])

@@ -36,7 +36,7 @@ GRPCURL = CACHE / "grpcurl-1.9.3"
 RABBITMQ = CACHE / "rabbitmq-4.2"
 SARAMA_VERSION, TOXIPROXY_VERSION = "v1.62.0", "v2.12.0"
 SARAMA = CACHE / f"sarama-{SARAMA_VERSION}-toxiproxy-{TOXIPROXY_VERSION}"
-GUESTS, RUST_WASM = TESTS / "system/analytics/guests", "rust-wasm-1.96"
+GUESTS = TESTS / "system/analytics/guests"
 
 
 def run(*words, cwd=None):
@@ -86,23 +86,6 @@ def guests(directory):
         ".",
         cwd=GUESTS,
     )
-
-
-def rust_wasm(directory):
-    if shutil.which("micromamba"):
-        run(
-            "micromamba",
-            "create",
-            "-qy",
-            "-p",
-            directory / "env",
-            "-c",
-            "conda-forge",
-            "rust=1.96",
-            "rust-std-wasm32-unknown-unknown=1.96",
-        )
-    else:
-        run("rustup", "target", "add", "wasm32-unknown-unknown", cwd=directory)
 
 
 def mysql(directory):
@@ -179,7 +162,7 @@ def install_rest():
     once("node", [SERVICES / "node/package-lock.json"], node)
     once("go", (SERVICES / "go").rglob("*.*"), go)
     once("guests", GUESTS.iterdir(), guests)
-    once(RUST_WASM, [], rust_wasm)
+    run("rustup", "--quiet", "target", "add", "wasm32-unknown-unknown", cwd=TESTS)
     once(MYSQL.name, [], mysql)
     once(GRPCURL.name, [], grpcurl)
     once("tpch-1.2", [], jar("io.trino.tpch:tpch:1.2"))

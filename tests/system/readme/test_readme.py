@@ -76,7 +76,7 @@ def run(command, environment):
         output = reader.submit(read_all, terminal)
         try:
             process.wait(timeout=120)
-        except (subprocess.TimeoutExpired, KeyboardInterrupt):
+        except subprocess.TimeoutExpired, KeyboardInterrupt:
             os.killpg(process.pid, signal.SIGKILL)
             raise
     os.close(terminal)

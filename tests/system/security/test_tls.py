@@ -205,7 +205,7 @@ def principal(material, address, client, version):
             peer.sendall(struct.pack(">i", len(request)) + request)
             reader = peer.makefile("rb")
             response = reader.read(int.from_bytes(reader.read(4), "big"))
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return REJECTED
     if not response:
         return REJECTED
@@ -402,7 +402,7 @@ def test_sasl_ignores_mapping(material, work, started, client, expected):
         try:
             with Connection(address, context) as connection:
                 found = connection.handshake("PLAIN")
-        except (ssl.SSLError, ConnectionError):
+        except ssl.SSLError, ConnectionError:
             found = REJECTED
     assert found == expected
 
@@ -416,6 +416,6 @@ def test_jwks_truststore(material, work, started, file, is_trusted):
         try:
             with context.wrap_socket(endpoint.accept()[0], server_side=True) as peer:
                 is_fetched = peer.recv(3) == b"GET"
-        except (ssl.SSLError, ConnectionError):
+        except ssl.SSLError, ConnectionError:
             is_fetched = False
     assert is_fetched == is_trusted

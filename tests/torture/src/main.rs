@@ -48,6 +48,9 @@ use power::PowerRun;
 use summary::Summary;
 use volume::FileSystem;
 
+// This dependency only unifies the features of the others.
+use workspace_hack as _;
+
 #[derive(Parser)]
 #[command(about = "Test the broker's durability under kill -9, power cuts and full disks")]
 struct Cli {

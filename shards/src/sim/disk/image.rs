@@ -189,7 +189,8 @@ impl FileImage {
         self.allocated_blocks += self.missing_bytes(pos, data.len() as u64) / BLOCK_BYTES as u64;
 
         let first = pos / BLOCK_BYTES as u64;
-        let blocks: Vec<Block> = data.chunks_exact(BLOCK_BYTES).map(Block::new).collect();
+        let (chunks, _) = data.as_chunks::<BLOCK_BYTES>();
+        let blocks: Vec<Block> = chunks.iter().map(|chunk| Block::new(chunk)).collect();
         for (index, block) in (first..).zip(&blocks) {
             self.view.insert(index, block.clone());
         }

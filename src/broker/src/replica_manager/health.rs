@@ -154,7 +154,7 @@ impl Broker {
 
 impl BrokerShard {
     /// Returns this shard's problems.
-    fn problems(&self) -> SmallVec<[BrokerProblem; 6]> {
+    fn problems(&self) -> SmallVec<BrokerProblem, 6> {
         let mut problems = SmallVec::new();
         if self.storage.is_full() {
             problems.push(BrokerProblem::DiskFull);

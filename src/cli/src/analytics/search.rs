@@ -7,7 +7,7 @@
 use std::io::{IsTerminal as _, Write as _};
 
 use clap::Args;
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use serde_json::json;
 use tailwater_analytics_api::{
     SEARCH_LIMIT_DEFAULT, SearchHit, SearchMode, SearchRequest, SearchSort,
@@ -93,7 +93,7 @@ impl Search {
             return self.output.print(&COLUMNS, Vec::new());
         }
 
-        let now = Zoned::now();
+        let now = ZonedDateTime::now();
         let time =
             |text: &Option<String>| text.as_ref().map(|text| parse_time(text, &now)).transpose();
         let request = SearchRequest {

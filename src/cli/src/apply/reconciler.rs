@@ -199,10 +199,10 @@ impl Reconciler<'_> {
         // Plan again until no change is left.
         loop {
             let difference = match self.plan(client) {
-                Ok(plan) => match plan.changes.iter().find(is_pending) {
-                    Some(change) => format!("it still needs this change: {change}"),
-                    None => return None,
-                },
+                Ok(plan) => {
+                    let change = plan.changes.iter().find(is_pending)?;
+                    format!("it still needs this change: {change}")
+                }
                 Err(error) => format!("{error:#}"),
             };
             if Instant::now() >= deadline {

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use tailwater_client::{
     Error, Fetched, GroupConfig, Member, OffsetQuery, Record, Thread, block_on,
 };
@@ -388,7 +388,7 @@ impl Consume {
 
     /// Returns the range that `--last`, `--at` or `-o` selects.
     fn range(&self) -> anyhow::Result<Range> {
-        let now = Zoned::now();
+        let now = ZonedDateTime::now();
         let at = |ms| Range {
             from: OffsetSpec::At(ms),
             to: None,

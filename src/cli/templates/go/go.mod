@@ -1,3 +1,3 @@
 module my_transform
 
-go 1.22
+go 1.27

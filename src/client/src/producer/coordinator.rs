@@ -206,7 +206,7 @@ impl TransactionSession {
             .with_producer_id(self.producer.id.into())
             .with_producer_epoch(self.producer.epoch)
             .with_group_id(GroupId(text(group)))
-            .with_generation_id(member.generation)
+            .with_generation_id_or_member_epoch(member.generation)
             .with_member_id(text(&member.member_id))
             .with_topics(topics.collect());
 

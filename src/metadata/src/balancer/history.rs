@@ -213,7 +213,7 @@ mod tests {
         let mut waits = Vec::new();
         for (broker, rest) in (1..).zip([0; 10].into_iter().chain([200])) {
             now += COOLDOWN * rest;
-            let replicas = BrokerIds::from_slice(&[broker]);
+            let replicas = BrokerIds::from([broker]);
             let moved_at = now;
             history.track_moves(
                 &PartitionState::new(replicas.clone(), replicas, 0),

@@ -604,7 +604,7 @@ impl<'a> Round<'a> {
             }
             self.decide(
                 partition,
-                Action::Reassign(BrokerIds::from_slice(target)),
+                Action::Reassign(BrokerIds::from(target.as_slice())),
                 reason,
             );
         }

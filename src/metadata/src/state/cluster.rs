@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use smallvec::smallvec;
+use smallvec::SmallVec;
 use tailwater_codec::disk::{Reader, Writer};
 use uuid::Uuid;
 
@@ -233,8 +233,8 @@ impl MetadataState {
 fn converted_state(topic: &Topic, partition: i32, generation: u64, node_id: i32) -> PartitionState {
     let epoch = PartitionState::unreplicated(topic, partition, generation, node_id).leader_epoch;
     PartitionState {
-        elr: smallvec![node_id],
+        elr: SmallVec::from([node_id]),
         last_known_leader: node_id,
-        ..PartitionState::new(smallvec![node_id], BrokerIds::new(), epoch)
+        ..PartitionState::new(SmallVec::from([node_id]), BrokerIds::new(), epoch)
     }
 }

@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use smallvec::smallvec;
+use smallvec::SmallVec;
 use uuid::Uuid;
 
 use super::MetadataState;
@@ -114,7 +114,7 @@ impl MetadataState {
             let factor = usize::from(factor).clamp(1, others.len() + 1);
             let states = topic.states.iter().cloned().map(|mut state| {
                 state.lost_replicas = followers.by_ref().take(factor - 1).collect();
-                state.replicas.extend_from_slice(&state.lost_replicas);
+                state.replicas.extend(&state.lost_replicas);
                 // Rotate the replicas, so that the preferred leaders are spread over the brokers.
                 state.replicas.rotate_left(placed % factor);
                 placed += 1;
@@ -152,7 +152,7 @@ fn recovered_state(topic: &Topic, old: &PartitionState, survivor: i32) -> Partit
     };
 
     if old.replicas.contains(&survivor) {
-        state.elr = smallvec![survivor];
+        state.elr = SmallVec::from([survivor]);
         state.last_known_leader = survivor;
         // Replicas that are being added do not count toward `min.insync.replicas`, so the survivor
         // can commit alone.

@@ -89,7 +89,7 @@ pub(crate) struct IsrInputs<'a> {
 const NO_BROKER_EPOCH: i64 = -1;
 
 /// The members of a proposed ISR.
-pub(crate) type ProposedIsr = SmallVec<[ProposedMember; 4]>;
+pub(crate) type ProposedIsr = SmallVec<ProposedMember, 4>;
 
 /// A broker in a proposed ISR.
 #[derive(Debug)]

@@ -12,7 +12,7 @@ pub(super) struct BatchHead {
     /// The parsed header.
     pub(super) header: BatchHeader,
     /// The whole batch if it is a control batch, and otherwise the header's bytes only.
-    pub(super) bytes: smallvec::SmallVec<[u8; 128]>,
+    pub(super) bytes: smallvec::SmallVec<u8, 128>,
 }
 
 /// An iterator over the batch headers in a [`Read`], whose batches have already been validated.
@@ -49,11 +49,11 @@ impl Iterator for BatchHeaders<'_> {
 
     fn next(&mut self) -> Option<Self::Item> {
         let mut bytes = smallvec::SmallVec::new();
-        self.consume(HEADER_BYTES, |part| bytes.extend_from_slice(part))?;
+        self.consume(HEADER_BYTES, |part| bytes.extend_from_slice_copy(part))?;
         let header = BatchHeader::parse(&bytes).ok()?;
         self.consume(header.total_bytes() - HEADER_BYTES, |part| {
             if header.attributes.is_control() {
-                bytes.extend_from_slice(part);
+                bytes.extend_from_slice_copy(part);
             }
         })?;
         Some(BatchHead { header, bytes })

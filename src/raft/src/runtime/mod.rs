@@ -105,6 +105,16 @@ impl rt::Instant for SignedInstant {
     fn now() -> Self {
         Clock::current().to_raft(tailwater_shards::now())
     }
+
+    fn checked_add(&self, duration: Duration) -> Option<Self> {
+        let nanos = i64::try_from(duration.as_nanos()).ok()?;
+        self.0.checked_add(nanos).map(Self)
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<Self> {
+        let nanos = i64::try_from(duration.as_nanos()).ok()?;
+        self.0.checked_sub(nanos).map(Self)
+    }
 }
 
 impl From<SignedInstant> for Instant {

@@ -93,7 +93,7 @@ async fn grants_vote(node: &RaftNode, node_id: i32) -> bool {
         vote: Vote::new(5, candidate),
         body: Body::Vote {
             last: None,
-            is_transfer: false,
+            transfer_from: None,
         },
     };
     let response = Response::decode(&node.handle(request.encode()).await.unwrap());

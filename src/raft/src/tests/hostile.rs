@@ -68,7 +68,7 @@ fn impossible_requests_are_rejected_without_effect() {
             payload: EntryPayload::Membership(membership(&[])),
         };
         let later = Vote::new(term + 1, ids[0]);
-        for (vote, body) in [
+        let requests = [
             (vote, append(last, 0, vec![blank(log_id(term, end + 1))])),
             (vote, append(last, 0, vec![blank(log_id(term + 1, end))])),
             (vote, append(last, 0, vec![blank(log_id(term - 1, end))])),
@@ -83,11 +83,12 @@ fn impossible_requests_are_rejected_without_effect() {
             (vote, snapshot(log_id(term, 99), &ids, b"undecodable")),
             (vote, snapshot(log_id(term + 1, 99), &ids, &[0; 4])),
             (later, snapshot(log_id(term + 1, 1), &ids, &[0; 4])),
-        ] {
+        ];
+        for (index, (vote, body)) in requests.into_iter().enumerate() {
             let result = send(&node, vote, body).await;
             assert!(
                 matches!(result, Err(RaftError::InvalidRequest(_))),
-                "{result:?}"
+                "request {index}: {result:?}"
             );
         }
         q.propose("b").await;
@@ -120,7 +121,8 @@ fn random_request(term: u64, end: u64, ids: &[MemberId]) -> (Vote, Body) {
         1 => Body::PreVote { last },
         2 => Body::Vote {
             last,
-            is_transfer: pick(2) == 0,
+            transfer_from: (pick(2) == 0)
+                .then(|| Vote::new_committed(term - pick(2), ids[pick(3) as usize])),
         },
         3 => Body::Transfer {
             successor: ids[pick(3) as usize],

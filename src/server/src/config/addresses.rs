@@ -179,7 +179,8 @@ impl ListenerConfig {
     /// Returns the listener's port ranges: the bootstrap port and the shards' ports.
     fn ports(&self, shards: usize) -> Vec<RangeInclusive<u16>> {
         let port = self.listen.port();
-        let mut ranges = vec![port..=port];
+        let bootstrap = port..=port;
+        let mut ranges = vec![bootstrap];
         if let Some(direct) = &self.shard_direct {
             let last = nth_port(direct.port_base, shards.saturating_sub(1));
             ranges.push(direct.port_base..=last);

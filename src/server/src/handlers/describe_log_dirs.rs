@@ -18,7 +18,6 @@ use tailwater_wire::messages::describe_log_dirs_response::{
     DescribeLogDirsPartition, DescribeLogDirsResult, DescribeLogDirsTopic,
 };
 use tailwater_wire::messages::{DescribeLogDirsRequest, DescribeLogDirsResponse};
-use tailwater_wire::newest::CORDONED_TAG;
 use tailwater_wire::partition_traffic::PartitionTraffic;
 use tailwater_wire::remote_status::RemoteStatus;
 
@@ -68,15 +67,12 @@ async fn describe(
     let image = shard.broker.image();
     let mut result = reply(dir);
 
-    // A cordoned directory accepts no new partitions (KIP-1066). The tag is a placeholder, which
-    // the encoder turns into the field of version 5.
+    // A cordoned directory accepts no new partitions (KIP-1066).
     let is_cordoned = image
         .settings()
         .value(CORDON_CONFIG)
         .is_some_and(|dirs| !dirs.is_empty());
-    if is_cordoned {
-        result = result.with_unknown_tagged_field(CORDONED_TAG, Default::default());
-    }
+    result.is_cordoned = is_cordoned;
     Ok(response.with_results(vec![result]))
 }
 

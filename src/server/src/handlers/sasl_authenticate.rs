@@ -6,7 +6,7 @@
 //! Kafka header.
 
 use bytes::{BufMut, BytesMut};
-use smallvec::smallvec;
+use smallvec::SmallVec;
 use tailwater_metadata::error_code::{
     ILLEGAL_SASL_STATE, NONE, SASL_AUTHENTICATION_FAILED, UNSUPPORTED_SASL_MECHANISM,
 };
@@ -245,7 +245,7 @@ fn bare(context: &RequestContext, result: &SaslAuthenticateResponse, then_close:
     bytes.put_slice(message);
     let encoded = Encoded {
         total_bytes: bytes.len(),
-        pieces: smallvec![bytes.freeze()],
+        pieces: SmallVec::from([bytes.freeze()]),
     };
 
     let encoded = if then_close { None } else { Some(encoded) };

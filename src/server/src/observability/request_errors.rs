@@ -8,7 +8,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use tailwater_client::kafka_protocol::ResponseError;
-use tailwater_metadata::error_code::{CONTROLLER_ID_NOT_REGISTERED, NONE};
+use tailwater_metadata::error_code::NONE;
 use tailwater_wire::{ApiKey, Response};
 
 /// An error code in the responses of one API.
@@ -61,11 +61,6 @@ impl RequestErrors {
 /// Returns Kafka's name of an error code, such as `NOT_LEADER_OR_FOLLOWER`, or the number if it has
 /// no known name.
 pub fn error_name(code: i16) -> String {
-    // The `kafka-protocol` crate is older than this code.
-    if code == CONTROLLER_ID_NOT_REGISTERED {
-        return "CONTROLLER_ID_NOT_REGISTERED".to_owned();
-    }
-
     let camel_case = match ResponseError::try_from_code(code) {
         None | Some(ResponseError::Unknown(_)) => return code.to_string(),
         Some(error) => error.to_string(),

@@ -113,7 +113,7 @@ impl ValueTemplate {
 }
 
 fn format_now(format: &str) -> Result<String, jiff::Error> {
-    strtime::format(format, &Timestamp::now().to_zoned(TimeZone::UTC))
+    strtime::format(format, &Timestamp::now().to_zoned_datetime(TimeZone::UTC))
 }
 
 fn random() -> u64 {

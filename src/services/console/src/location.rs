@@ -115,7 +115,7 @@ impl Location {
 /// Parses one of the forms that [`Location::time_ms`] accepts.
 fn parse_time_ms(text: &str) -> Option<i64> {
     if let Some(ago) = text.strip_prefix('-') {
-        let now = jiff::Timestamp::now().to_zoned(jiff::tz::TimeZone::UTC);
+        let now = jiff::Timestamp::now().to_zoned_datetime(jiff::tz::TimeZone::UTC);
         let then = now.checked_sub(ago.parse::<jiff::Span>().ok()?).ok()?;
         return Some(then.timestamp().as_millisecond());
     }

@@ -357,15 +357,13 @@ fn update_tombstones(
     // shard needs previous generations. They must also outlast any copy of the log's records that
     // is still on its way to a newer WAL file. So they start without a bound (`u64::MAX`), and get
     // one below when a WAL file is next freed, because no copy is in flight then.
-    let new_tombstone_lsn;
-    let needs_previous_generations;
-    if shared.is_cluster_node() {
-        new_tombstone_lsn = u64::MAX;
-        needs_previous_generations = shared.previous.handoff.has_previous();
+    let is_cluster_node = shared.is_cluster_node();
+    let new_tombstone_lsn = if is_cluster_node { u64::MAX } else { wal_end };
+    let needs_previous_generations = if is_cluster_node {
+        shared.previous.handoff.has_previous()
     } else {
-        new_tombstone_lsn = wal_end;
-        needs_previous_generations = shared.previous.is_needed.get();
-    }
+        shared.previous.is_needed.get()
+    };
 
     let mut tombstones = shared.checkpoints.tombstones.borrow_mut();
     for (tp, timeline) in dropped {

@@ -321,7 +321,8 @@ fn decode(path: &Path, bytes: &Bytes, base: i64) -> Result<Bytes, Corrupt> {
 
 /// Iterates over the encoded entries that [`read`] returns.
 pub(super) fn entries_of(entries: &[u8]) -> impl Iterator<Item = AbortedTransaction> {
-    entries.chunks_exact(ENTRY_BYTES).filter_map(|entry| {
+    let (entries, _) = entries.as_chunks::<ENTRY_BYTES>();
+    entries.iter().filter_map(|entry| {
         let mut r = Reader::new(entry);
         Some(AbortedTransaction {
             producer_id: r.i64().ok()?,

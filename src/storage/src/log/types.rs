@@ -39,7 +39,7 @@ impl Appended {
 #[derive(Debug, Clone, Default)]
 pub struct Read {
     /// The data. Only the last slice is guaranteed to end at a batch boundary.
-    pub slices: SmallVec<[Bytes; 1]>,
+    pub slices: SmallVec<Bytes, 1>,
     /// Total length of the slices.
     pub bytes: usize,
     /// Offset at which the next read starts: after the last record, or after the gap that follows

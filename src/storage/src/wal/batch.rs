@@ -43,10 +43,10 @@ pub(crate) struct PlannedEntry {
 }
 
 /// Entry list that needs no heap allocation when a WAL batch has a single entry.
-type Entries = SmallVec<[PlannedEntry; 1]>;
+type Entries = SmallVec<PlannedEntry, 1>;
 
 /// Per-append list that needs no heap allocation for the usual small WAL batch.
-pub(super) type PerAppend<T> = SmallVec<[T; 16]>;
+pub(super) type PerAppend<T> = SmallVec<T, 16>;
 
 /// The layout of a WAL batch: its entries and the positions of their bodies.
 pub(crate) struct BatchLayout {

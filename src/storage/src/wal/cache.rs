@@ -129,7 +129,7 @@ struct CachedWalBatch {
 }
 
 /// The extents that hold slices of a WAL batch's memory.
-pub(crate) type CachedExtents = SmallVec<[CachedExtent; 1]>;
+pub(crate) type CachedExtents = SmallVec<CachedExtent, 1>;
 
 /// An extent whose log must be told when its WAL batch is evicted.
 pub(crate) struct CachedExtent {
@@ -232,7 +232,7 @@ impl TailCache {
             log: Rc::clone(log),
             base: extent.span.base,
         };
-        self.insert(lsn, &copy, CachedExtents::from_buf([cached]));
+        self.insert(lsn, &copy, CachedExtents::from([cached]));
         extent.lsn = lsn;
         extent.mem = Some(copy.bytes);
         extent.len as usize + WAL_BATCH_COST + EXTENT_COST

@@ -77,7 +77,7 @@ struct BatchEffects {
     urgent: bool,
     /// Whether a caller only needs the batch to survive a process crash.
     wants_staging: bool,
-    log_updates: SmallVec<[LogUpdate; 1]>,
+    log_updates: SmallVec<LogUpdate, 1>,
     relocated: Vec<RelocatedExtent>,
     metadata_end: u64,
 }
@@ -160,7 +160,7 @@ impl Wal {
         if !self.has_replicas.get() {
             return;
         }
-        let replicas: SmallVec<[_; 8]> = {
+        let replicas: SmallVec<_, 8> = {
             let progress = self.progress.borrow();
             let updates = progress.last_log_updates().iter();
             let extents = updates.filter(|update| update.end.is_some() && update.log.is_replica());
@@ -534,7 +534,7 @@ impl Wal {
         items: &[PendingEntry],
         placement: &Placement,
         memory: &BatchMemory,
-    ) -> SmallVec<[LogUpdate; 1]> {
+    ) -> SmallVec<LogUpdate, 1> {
         let mut log_updates = SmallVec::with_capacity(plan.entries.len());
         let mut cached = CachedExtents::with_capacity(plan.entries.len());
         let mut externals = items.iter().filter_map(PendingEntry::external);
@@ -611,7 +611,7 @@ impl Wal {
         extent.external_body_len = Some(external::body_len(entry.body.len()));
         extent.len = u32::try_from(entry.records.len()).expect("size is far below 4 GiB");
         extent.mem = Some(entry.records.clone());
-        let cached = CachedExtents::from_buf([CachedExtent {
+        let cached = CachedExtents::from([CachedExtent {
             log: entry.log.clone(),
             base: entry.span.base,
         }]);

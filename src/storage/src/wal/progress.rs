@@ -84,7 +84,7 @@ pub(crate) struct InFlightBatch {
     pub(crate) lsn: u64,
     pub(crate) end_lsn: u64,
     pub(crate) file: Rc<WalFile>,
-    pub(crate) log_updates: SmallVec<[LogUpdate; 1]>,
+    pub(crate) log_updates: SmallVec<LogUpdate, 1>,
     pub(crate) relocated: Vec<RelocatedExtent>,
     /// All metadata entries in the batch have numbers below this; 0 if it has none.
     pub(crate) metadata_end: u64,
@@ -133,16 +133,16 @@ impl InFlightBatch {
 }
 
 /// The tasks woken by a WAL batch, usually few.
-type Wakers = SmallVec<[Waker; 8]>;
+type Wakers = SmallVec<Waker, 8>;
 
 /// Notifications to deliver after the kept or durable prefix advances. They are delivered once
 /// the WAL's state is no longer borrowed.
 #[derive(Default)]
 pub(crate) struct Advance {
     /// The changes of the batches that now survive a process crash.
-    pub(crate) kept: SmallVec<[LogUpdate; 1]>,
+    pub(crate) kept: SmallVec<LogUpdate, 1>,
     /// The batches that have joined the durable prefix.
-    pub(crate) durable: SmallVec<[InFlightBatch; 1]>,
+    pub(crate) durable: SmallVec<InFlightBatch, 1>,
     pub(crate) wakers: Wakers,
     pub(crate) durable_seq: u64,
 }
@@ -371,7 +371,7 @@ impl Progress {
         &mut self,
         end_seq: u64,
         end_lsn: u64,
-        log_updates: SmallVec<[LogUpdate; 1]>,
+        log_updates: SmallVec<LogUpdate, 1>,
     ) -> Advance {
         let batch = self.batches.back_mut().expect("a batch is open");
         batch.end_seq = end_seq;

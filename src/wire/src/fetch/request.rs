@@ -39,7 +39,7 @@ pub struct FetchRequest {
     /// The fetch session epoch: 0 requests a new session, -1 means no session.
     pub session_epoch: i32,
     /// The topics to fetch. In an incremental fetch, only the added or changed partitions.
-    pub topics: SmallVec<[FetchTopic; 1]>,
+    pub topics: SmallVec<FetchTopic, 1>,
     /// The partitions to remove from the fetch session.
     pub forgotten: Vec<ForgottenTopic>,
     /// The consumer's rack, empty if it has none.
@@ -54,7 +54,7 @@ pub struct FetchTopic {
     /// The topic name up to version 12, the topic ID in version 13+.
     pub topic: TopicRef,
     /// The partitions to fetch.
-    pub partitions: SmallVec<[FetchPartition; 1]>,
+    pub partitions: SmallVec<FetchPartition, 1>,
 }
 
 /// The fetch position and size limit for one partition.
@@ -226,7 +226,7 @@ fn fetch_topics(
     reader: &mut Reader<'_>,
     layout: Layout,
     body: &Bytes,
-) -> Result<SmallVec<[FetchTopic; 1]>, DecodeError> {
+) -> Result<SmallVec<FetchTopic, 1>, DecodeError> {
     let Layout { lengths, by_id, .. } = layout;
     let count = reader.count(lengths, layout.topic_bytes_min(), size_of::<FetchTopic>())?;
     let mut topics = SmallVec::with_capacity(count);

@@ -65,7 +65,7 @@ pub struct FetchPartitionResponse {
     /// The replica that the consumer should fetch from, or -1 for this broker (version 11+).
     pub preferred_read_replica: i32,
     /// The record batches, as slices that are never copied.
-    pub records: SmallVec<[Bytes; 1]>,
+    pub records: SmallVec<Bytes, 1>,
     /// The point at which the client's log diverges from the leader's (version 12+).
     pub diverging_epoch: Option<DivergingEpoch>,
     /// The partition's current leader, if the client should be redirected (version 12+).
@@ -293,7 +293,7 @@ fn put_tags(
 #[derive(Debug, Default)]
 struct Pieces {
     buffer: BytesMut,
-    records: SmallVec<[RecordSlice; 1]>,
+    records: SmallVec<RecordSlice, 1>,
     record_bytes: usize,
 }
 

@@ -78,12 +78,3 @@ fn check_against_schema(schema: &Schema, body: Bytes) -> Result<Bytes, WireError
         Ok(rewrite::canonicalize(schema, &body))
     }
 }
-
-/// Like [`check`], but always rewrites the body, which also removes any bytes after the request.
-pub(crate) fn canonical(api: ApiKey, version: i16, body: Bytes) -> Result<Bytes, WireError> {
-    let body = check(api, version, body)?;
-    let schema = REQUEST_SCHEMAS
-        .schema(api, version)
-        .expect("it was checked");
-    Ok(rewrite::canonicalize(schema, &body))
-}

@@ -25,7 +25,7 @@ pub struct ProduceRequest {
     /// The client's timeout for the acknowledgement.
     pub timeout_ms: i32,
     /// The data to append, in request order.
-    pub topics: SmallVec<[ProduceTopic; 1]>,
+    pub topics: SmallVec<ProduceTopic, 1>,
 }
 
 /// The data to append to one topic. A topic may appear more than once in a request.
@@ -34,7 +34,7 @@ pub struct ProduceTopic {
     /// The topic name up to version 12, the topic ID in version 13+.
     pub topic: TopicRef,
     /// The data to append to each partition.
-    pub partitions: SmallVec<[ProducePartition; 1]>,
+    pub partitions: SmallVec<ProducePartition, 1>,
 }
 
 /// The records for one partition. A partition may appear more than once in a request.

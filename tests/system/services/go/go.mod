@@ -1,12 +1,12 @@
 module tailwater/services
 
-go 1.26.0
+go 1.27
 
 require (
 	github.com/Azure/go-amqp v1.7.0
 	github.com/bufbuild/protocompile v0.14.1
 	github.com/hamba/avro/v2 v2.31.0
-	github.com/jackc/pgx/v5 v5.13.0
+	github.com/jackc/pgx/v5 v5.14.1
 	github.com/twmb/franz-go/pkg/sr v1.9.0
 	google.golang.org/protobuf v1.36.12
 )

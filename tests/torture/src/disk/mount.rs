@@ -5,15 +5,14 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use fuser::{
-    BackgroundSession, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
-    Generation, INodeNo, LockOwner, MountOption, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate,
-    ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request,
-    TimeOrNow, WriteFlags,
+    BackgroundSession, Config, Errno, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem,
+    FopenFlags, Generation, INodeNo, LockOwner, Mode, MountOption, OpenFlags, Owner, RenameFlags,
+    ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen,
+    ReplyStatfs, ReplyWrite, Request, SecurityContext, SetAttr, WriteFlags,
 };
-use rustix::fs::FallocateFlags;
 use rustix::mount::{UnmountFlags, unmount};
 
 use super::entries::EntryKey;
@@ -214,18 +213,9 @@ impl Filesystem for FuseDisk {
         &self,
         _: &Request,
         ino: INodeNo,
-        _mode: Option<u32>,
-        _uid: Option<u32>,
-        _gid: Option<u32>,
-        size: Option<u64>,
-        _atime: Option<TimeOrNow>,
-        _mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
-        _fh: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<fuser::BsdFileFlags>,
+        changes: SetAttr,
+        _: Option<FileHandle>,
+        _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let Some(mut disk) = self.powered() else {
@@ -233,7 +223,7 @@ impl Filesystem for FuseDisk {
         };
         let number = disk.arrive();
         if let Some(content) = disk.content(ino.0)
-            && let Some(size) = size
+            && let Some(size) = changes.size
         {
             content.resize(number, usize::try_from(size).expect("64 bits"));
         }
@@ -248,14 +238,16 @@ impl Filesystem for FuseDisk {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _umask: u32,
+        mode: Mode,
+        _umask: Mode,
+        _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let Some(mut disk) = self.powered() else {
             return reply.error(Errno::EIO);
         };
-        let made = disk.make(slot(parent, name), mode, true);
+        let made = disk.make(slot(parent, name), mode.bits().into(), true);
         Self::entry(&disk, Some(made), reply);
     }
 
@@ -287,6 +279,7 @@ impl Filesystem for FuseDisk {
         newparent: INodeNo,
         newname: &OsStr,
         _: RenameFlags,
+        _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let from = slot(parent, name);
@@ -302,9 +295,12 @@ impl Filesystem for FuseDisk {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _umask: u32,
-        _flags: i32,
+        mode: Mode,
+        _umask: Mode,
+        _: OpenFlags,
+        _kill_suid_gid: bool,
+        _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let Some(mut disk) = self.powered() else {
@@ -312,7 +308,7 @@ impl Filesystem for FuseDisk {
         };
         let slot = slot(parent, name);
         let inode = disk.find(&slot);
-        let inode = inode.unwrap_or_else(|| disk.make(slot, mode, false));
+        let inode = inode.unwrap_or_else(|| disk.make(slot, mode.bits().into(), false));
         match attr(&disk, inode) {
             Some(attr) => {
                 reply.created(&Duration::ZERO, &attr, Generation(0), FileHandle(0), DIRECT)
@@ -321,7 +317,7 @@ impl Filesystem for FuseDisk {
         }
     }
 
-    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         reply.opened(FileHandle(0), DIRECT);
     }
 
@@ -439,12 +435,12 @@ impl Filesystem for FuseDisk {
         _: FileHandle,
         _offset: u64,
         _length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         // A loop device uses these modes to zero a range. Without them, the kernel writes zeros.
-        let zeroing = FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE;
-        if mode.cast_unsigned() & zeroing.bits() != 0 {
+        let zeroing = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_ZERO_RANGE;
+        if mode.intersects(zeroing) {
             return reply.error(Errno::EOPNOTSUPP);
         }
 

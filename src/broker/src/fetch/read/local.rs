@@ -733,7 +733,7 @@ pub(crate) async fn read_as_leader(
         // No watch is registered, so the watch set ID is unused.
         watch_set: 0,
         in_session: false,
-        parts: Parts::from_buf([part]),
+        parts: Parts::from([part]),
     };
     read(broker, request).await.remove(0)
 }

@@ -96,7 +96,7 @@ impl ReadResults {
 
 impl IntoIterator for ReadResults {
     type Item = (usize, ReadOutcome);
-    type IntoIter = smallvec::IntoIter<[(usize, ReadOutcome); 1]>;
+    type IntoIter = smallvec::IntoIter<(usize, ReadOutcome), 1>;
 
     fn into_iter(self) -> Self::IntoIter {
         self.found.into_iter()

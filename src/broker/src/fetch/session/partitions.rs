@@ -104,7 +104,7 @@ pub(super) struct ReplacedPartitions {
 }
 
 /// An ordered list of slot indexes.
-pub(crate) type SlotIndexes = SmallVec<[usize; 4]>;
+pub(crate) type SlotIndexes = SmallVec<usize, 4>;
 
 /// The estimated memory per session partition: its request, its index entry and its subscription to
 /// new records.
@@ -395,8 +395,8 @@ impl FetchPartitions {
         }
     }
 
-    fn false_for_each_slot(&self) -> SmallVec<[bool; 64]> {
-        SmallVec::from_elem(false, self.slots.len())
+    fn false_for_each_slot(&self) -> SmallVec<bool, 64> {
+        std::iter::repeat_n(false, self.slots.len()).collect()
     }
 
     /// Moves the served partitions to the end of the order, as Kafka's fetch sessions do for

@@ -9,7 +9,7 @@
 //! Every resolution makes the leader epochs jump by a large *gap*, to get past the epochs that the
 //! other copy may have used.
 
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use super::Records;
 use super::partition_change::without;
@@ -78,8 +78,8 @@ impl Resolution {
         }
         if adopts_bucket {
             // Only the leader will have the adopted records.
-            state.isr = smallvec![state.leader];
-            state.elr = smallvec![];
+            state.isr = SmallVec::from([state.leader]);
+            state.elr = SmallVec::new();
             if topic.config.compact {
                 // A follower can have a key that the other copy has since deleted, and whose
                 // tombstone is already compacted away. Catching up would never delete that key, so

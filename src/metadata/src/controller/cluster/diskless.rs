@@ -10,7 +10,7 @@
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use super::Records;
 use super::brokers::{ActiveBrokers, Health};
@@ -117,7 +117,7 @@ impl DisklessPlacer {
         let leader = self.choose(brokers, current, rack).or(current);
 
         // Without an active broker, the partition keeps its replica and has no leader.
-        let replicas = leader.map_or(wanted, |id| smallvec![id]);
+        let replicas = leader.map_or(wanted, |id| SmallVec::from([id]));
         *state = PartitionState {
             partition_epoch: state.partition_epoch,
             reset: state.reset,

@@ -31,7 +31,7 @@
 //! If 2 had restarted uncleanly too, both sets would be empty, and the last known leader, 1, would
 //! be elected.
 
-use smallvec::smallvec;
+use smallvec::SmallVec;
 use tailwater_mutant::{self as mutant, Mutant};
 
 use super::brokers::{ActiveBrokers, Health};
@@ -360,7 +360,7 @@ impl<'a> PartitionChange<'a> {
     /// the ELR, this is recorded as a break in the partition's history.
     fn restart_isr(&mut self, leader: i32) {
         let was_eligible = self.draft.elr.contains(&leader);
-        self.draft.isr = smallvec![leader];
+        self.draft.isr = SmallVec::from([leader]);
         self.complete_reassignment();
 
         if was_eligible {

@@ -75,7 +75,7 @@ impl Placer {
         // Vary the first follower, so that a failed broker's leaderships move to several others.
         let first_follower = leader + 1 + partition / self.leaders.len() % (count - 1).max(1);
 
-        let mut replicas = BrokerIds::from_slice(&[self.candidates[leader].id]);
+        let mut replicas = BrokerIds::from([self.candidates[leader].id]);
         let mut rack_replicas = vec![0_usize; count];
         rack_replicas[self.candidates[leader].rack] += 1;
         while replicas.len() < factor {
@@ -213,7 +213,7 @@ impl Controller {
     ) -> Result<NewStates, MetadataError> {
         let states = assignments.into_iter().map(|(index, replicas)| {
             self.check_not_cordoned(replicas)?;
-            Ok((index, BrokerIds::from_slice(replicas)))
+            Ok((index, BrokerIds::from(replicas)))
         });
         self.initial_states(states.collect::<Result<_, MetadataError>>()?)
     }

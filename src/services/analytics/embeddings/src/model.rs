@@ -13,7 +13,7 @@ use candle_nn::VarBuilder;
 use candle_transformers::models::bert::{BertModel, Config, DTYPE};
 use ring::digest;
 use serde_json::Value;
-use tokenizers::{Encoding, Tokenizer, TruncationParams};
+use tokenizers::{EncodeOptions, Encoding, Override, Tokenizer, TruncationParams};
 
 use crate::{EmbeddingError, normalize, truncate};
 
@@ -96,6 +96,7 @@ impl Pooling {
 pub struct LocalModel {
     bert: BertModel,
     tokenizer: Tokenizer,
+    encode_options: EncodeOptions,
     pooling: Pooling,
     lowercases: bool,
     digest: String,
@@ -152,18 +153,16 @@ impl LocalModel {
 
         // Like sentence-transformers, ignore the padding and truncation in tokenizer.json, which
         // date from training.
-        let mut tokenizer = Tokenizer::from_bytes(read(TOKENIZER)?)?;
-        tokenizer
-            .with_padding(None)
-            .with_truncation(Some(TruncationParams {
-                max_length,
-                ..TruncationParams::default()
-            }))?;
+        let tokenizer = tokenizers::from_bytes(&read(TOKENIZER)?)?;
+        let encode_options = EncodeOptions::default()
+            .with_padding(Override::Off)
+            .with_truncation(TruncationParams::new(max_length));
 
         let weights = VarBuilder::from_buffered_safetensors(read(WEIGHTS)?, DTYPE, &Device::Cpu)?;
         Ok(Self {
             bert: BertModel::load(weights, &config)?,
             tokenizer,
+            encode_options,
             pooling,
             lowercases: input["do_lower_case"] == true,
             digest: digest
@@ -191,28 +190,22 @@ impl LocalModel {
         let failed =
             |error: AnyError| EmbeddingError::InvalidModel(format!("the model failed: {error}"));
 
-        // Split the texts into tokens. `true` adds the model's special tokens, such as the class
-        // token.
-        let encode = |text: &&str| {
-            if self.lowercases {
-                self.tokenizer
-                    .encode_fast(truncate(text).trim().to_lowercase(), true)
+        // Split the texts into tokens, and add the model's special ones, such as the class token.
+        let mut encodings = Vec::with_capacity(texts.len());
+        for text in texts {
+            let text = truncate(text).trim();
+            let text = if self.lowercases {
+                text.to_lowercase()
             } else {
-                self.tokenizer.encode_fast(truncate(text).trim(), true)
-            }
-        };
-        let encodings: Vec<Encoding> = texts
-            .iter()
-            .map(encode)
-            .collect::<Result<_, _>>()
-            .map_err(failed)?;
+                text.to_owned()
+            };
+            let encoded = self.tokenizer.encode(text, &self.encode_options).wait();
+            encodings.extend(encoded.map_err(failed)?);
+        }
 
         // Texts of similar length share a batch, so that little time is spent on padding.
-        let mut pending: Vec<(usize, &[u32])> = encodings
-            .iter()
-            .map(Encoding::get_ids)
-            .enumerate()
-            .collect();
+        let mut pending: Vec<(usize, &[u32])> =
+            encodings.iter().map(Encoding::ids).enumerate().collect();
         pending.sort_by_key(|(_, tokens)| tokens.len());
 
         let mut vectors = vec![Vec::new(); texts.len()];

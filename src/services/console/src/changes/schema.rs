@@ -5,7 +5,7 @@
 //! the user has confirmed.
 
 use super::Description;
-use maud::Markup;
+use maud::Html;
 use tailwater_schema::{
     CompatibilityLevel, Reference, RegistryClient, RegistryError, SchemaSource, SchemaType,
 };
@@ -23,7 +23,7 @@ pub(crate) struct SchemaChange {
     operation: Operation,
     /// The differences from the latest version. The confirmation page takes them, so that the
     /// session does not keep them.
-    pub(super) preview: Option<Markup>,
+    pub(super) preview: Option<Html>,
 }
 
 #[derive(Clone)]
@@ -142,7 +142,7 @@ fn source(fields: &Location) -> Result<SchemaSource> {
 
 /// Checks that a schema would become the subject's latest version. Returns its differences from the
 /// current one.
-fn validate(registry: &RegistryClient, subject: &str, source: &SchemaSource) -> Result<Markup> {
+fn validate(registry: &RegistryClient, subject: &str, source: &SchemaSource) -> Result<Html> {
     // Reject a schema that the subject already has. Registering it again would succeed without
     // making it the latest.
     if let Some(found) = registry.lookup(subject, source)? {

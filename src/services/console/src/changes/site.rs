@@ -10,7 +10,7 @@
 //! - A *label*, such as `region=north`, selects several sites at once.
 
 use super::Description;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tailwater_fleet::{
     Enrollment, FleetAdmin, SiteFile, SiteName, SiteUpdate, format_labels, parse_labels,
     select_sites,
@@ -149,7 +149,7 @@ impl SiteChange {
 
     /// Renders the details for the confirmation page, which is the only page that shows a new
     /// site's password.
-    pub(super) fn preview(&self) -> Markup {
+    pub(super) fn preview(&self) -> Html {
         html! {
             @if let Self::Enroll { update, .. } | Self::Configure { update, .. } = self {
                 @if let Some(labels) = &update.labels { p { "Labels: " code { (format_labels(labels)) } } }

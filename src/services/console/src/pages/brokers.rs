@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tailwater_client::{Broker, BrokerRuntime, Cluster, TopicPartition};
 
 use super::configs;
@@ -63,7 +63,7 @@ impl Brokers {
         !self.disks.is_empty() && !self.disks.contains_key(&id)
     }
 
-    pub(super) fn table(&self, location: &Location) -> Markup {
+    pub(super) fn table(&self, location: &Location) -> Html {
         let mut rows = Vec::new();
         for (&id, broker) in &self.cluster.brokers {
             let state = if self.is_unresponsive(id) {
@@ -162,7 +162,7 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
 
 /// Renders each broker's engine, shards, CPUs and poll mode. Returns `None` if no broker has any to
 /// report, as in Apache Kafka.
-async fn runtimes_card(cx: &mut Context, brokers: &Brokers) -> Option<Markup> {
+async fn runtimes_card(cx: &mut Context, brokers: &Brokers) -> Option<Html> {
     let mut rows = Vec::new();
     let mut errors = Vec::new();
     // Ask only the brokers that have just responded, so that a hung broker delays the page only
@@ -206,7 +206,7 @@ fn poll_mode(runtime: &BrokerRuntime) -> String {
 }
 
 /// Renders the shards of all brokers, with a warning for each admin API that fails.
-async fn shards(cx: &Context) -> Result<Markup> {
+async fn shards(cx: &Context) -> Result<Html> {
     let apis = cx.admin_apis()?;
     let requests: Vec<_> = apis
         .iter()
@@ -244,7 +244,7 @@ async fn shards(cx: &Context) -> Result<Markup> {
     })
 }
 
-async fn reassignments(cx: &mut Context) -> Result<Markup> {
+async fn reassignments(cx: &mut Context) -> Result<Html> {
     let all = cx.client.reassignments().await?;
     let rows = all
         .iter()
@@ -268,7 +268,7 @@ async fn reassignments(cx: &mut Context) -> Result<Markup> {
     .render(&cx.location, rows.collect()))
 }
 
-async fn quorum(cx: &mut Context) -> Result<Markup> {
+async fn quorum(cx: &mut Context) -> Result<Html> {
     let quorum = cx.client.quorum().await?;
     let rows = quorum.members.iter().map(|member| {
         let role = if member.id == quorum.leader {

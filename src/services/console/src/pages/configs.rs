@@ -2,7 +2,7 @@
 //! pages. Each row has buttons that edit or reset its key, and the dialog for editing follows the
 //! table.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tailwater_client::{ConfigResource, ConfigSource, DescribedConfig};
 
 use crate::context::Context;
@@ -18,7 +18,7 @@ const TABLE: Table<'static> = Table {
     if_empty: "The broker reports no configuration.",
 };
 
-pub(super) async fn of_topic(cx: &mut Context, topic: &str) -> Result<Markup> {
+pub(super) async fn of_topic(cx: &mut Context, topic: &str) -> Result<Html> {
     let resource = ConfigResource::Topic(topic.to_owned());
     editor(
         cx,
@@ -29,7 +29,7 @@ pub(super) async fn of_topic(cx: &mut Context, topic: &str) -> Result<Markup> {
     .await
 }
 
-pub(super) async fn of_broker(cx: &mut Context, id: i32) -> Result<Markup> {
+pub(super) async fn of_broker(cx: &mut Context, id: i32) -> Result<Html> {
     let name = id.to_string();
     let fields = html! {
         (form::hidden("broker", &name))
@@ -46,8 +46,8 @@ async fn editor(
     cx: &mut Context,
     resource: &ConfigResource,
     owner: (&str, &str),
-    fields: Markup,
-) -> Result<Markup> {
+    fields: Html,
+) -> Result<Html> {
     let entries = Box::pin(cx.client.resource_configs(resource)).await?;
     let is_broker = matches!(resource, ConfigResource::Broker(_));
 

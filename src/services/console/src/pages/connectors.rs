@@ -5,7 +5,7 @@
 //! That service runs the *built-in* connectors itself, and forwards requests for all others to a
 //! Kafka Connect cluster.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::{Value, json};
 use tailwater_analytics_api::{AnalyticsClient, AnalyticsError, Connector, ConnectorScope};
 
@@ -34,7 +34,7 @@ fn class_cell(class: &str) -> Cell {
     )
 }
 
-fn config_field() -> Markup {
+fn config_field() -> Html {
     form::textarea(
         "Properties as JSON",
         "config",
@@ -43,7 +43,7 @@ fn config_field() -> Markup {
     )
 }
 
-fn create_dialog(cx: &Context, class_field: &Markup) -> Markup {
+fn create_dialog(cx: &Context, class_field: &Html) -> Html {
     let fields = html! { (form::required("Name", "name", "")) (class_field) (config_field()) };
     form::dialog(&cx.session, "create-connector", "Create connector", &fields)
 }

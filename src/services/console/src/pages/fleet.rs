@@ -9,7 +9,7 @@
 //! that were replaced or rolled back (resets), and records that were left out because they had
 //! passed the site before (looped).
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tailwater_fleet::{Labels, Site, SiteState, describe_site, format_labels, list_sites};
 
 use crate::context::Context;
@@ -66,7 +66,7 @@ fn row(site: &Site) -> Vec<Cell> {
     ]
 }
 
-fn file_field() -> Markup {
+fn file_field() -> Html {
     form::textarea("File", "file", "edge:\n  forward:\n    readings: {}", 10)
 }
 

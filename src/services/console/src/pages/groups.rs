@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tailwater_client::{
     Cluster, Committed, Group, Listed, OffsetQuery, ShareOffsets, TopicPartition,
 };
@@ -136,7 +136,7 @@ impl GroupLags {
     }
 
     /// Renders the groups that have committed offsets in `topic`.
-    pub(super) fn of_topic(&self, topic: &str, location: &Location) -> Markup {
+    pub(super) fn of_topic(&self, topic: &str, location: &Location) -> Html {
         let rows = self.groups.iter().filter_map(|listed| {
             let committed = self.committed.get(&listed.group)?;
             let partitions = || {
@@ -259,7 +259,7 @@ fn committed_offsets(
     committed: &Committed,
     ends: &ByPartition,
     location: &Location,
-) -> Markup {
+) -> Html {
     let mut client_ids = BTreeMap::new();
     for member in &group.members {
         for partition in &member.assigned {
@@ -314,7 +314,7 @@ fn lag_charts(
     committed: &Committed,
     ends: &ByPartition,
     period: Period,
-) -> Markup {
+) -> Html {
     let history = &cx.console.history;
 
     // Record the partitions with the most lag.
@@ -374,7 +374,7 @@ fn lag_charts(
     }
 }
 
-fn members(group: &Group, location: &Location) -> Markup {
+fn members(group: &Group, location: &Location) -> Html {
     let rows = group.members.iter().map(|member| {
         vec![
             Cell::text(&member.client_id),
@@ -394,7 +394,7 @@ fn members(group: &Group, location: &Location) -> Markup {
     .render(location, rows.collect())
 }
 
-fn reset_dialog(cx: &Context, group: &str, topics: &BTreeSet<Arc<str>>) -> Markup {
+fn reset_dialog(cx: &Context, group: &str, topics: &BTreeSet<Arc<str>>) -> Html {
     let options: Vec<_> = std::iter::once(("", "All topics"))
         .chain(topics.iter().map(|topic| (&**topic, &**topic)))
         .collect();
@@ -416,7 +416,7 @@ fn reset_dialog(cx: &Context, group: &str, topics: &BTreeSet<Arc<str>>) -> Marku
 }
 
 /// Renders the table of a share group's partitions.
-fn share_offsets(offsets: ShareOffsets, location: &Location) -> Markup {
+fn share_offsets(offsets: ShareOffsets, location: &Location) -> Html {
     let known = |number: i64| Cell::integer((number >= 0).then_some(number));
     let rows = offsets.into_iter().map(|(name, share)| {
         let TopicPartition {

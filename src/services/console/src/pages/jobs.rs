@@ -13,7 +13,7 @@
 //!
 //! A *secret* is a file with credentials, which a job refers to by name.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tailwater_analytics_api::{Job, JobKind, JobState, JobStatus, SourceStatus, setting_text};
 
 use crate::context::Context;
@@ -147,7 +147,7 @@ fn tone(state: JobState) -> Tone {
     }
 }
 
-fn sink_fields() -> Markup {
+fn sink_fields() -> Html {
     let formats = [
         ("iceberg", "Iceberg"),
         ("delta", "Delta Lake"),
@@ -180,7 +180,7 @@ fn sink_fields() -> Markup {
     }
 }
 
-fn index_fields() -> Markup {
+fn index_fields() -> Html {
     html! {
         (form::optional("Fields, separated by commas", "fields", "all"))
         (form::optional("Embedding model, for semantic search", "vectors.model", "none, or sentence-transformers/all-MiniLM-L6-v2"))
@@ -193,14 +193,14 @@ fn index_fields() -> Markup {
     }
 }
 
-fn transform_fields() -> Markup {
+fn transform_fields() -> Html {
     html! {
         (form::required("Output topics, separated by commas", "outputs", ""))
         (form::textarea("jq expression. WebAssembly modules are uploaded from the command line", "jq", r#"select(.value.status == "paid")"#, 4))
     }
 }
 
-fn pipeline_fields() -> Markup {
+fn pipeline_fields() -> Html {
     html! {
         (form::required("Source, in YAML", "source", "topics: [orders]"))
         (form::optional("Steps, in YAML", "steps", "[jq: select(.value.paid)]"))
@@ -208,7 +208,7 @@ fn pipeline_fields() -> Markup {
     }
 }
 
-fn cdc_fields() -> Markup {
+fn cdc_fields() -> Html {
     let encodings = [
         ("json", "JSON with schemas"),
         ("schemaless-json", "JSON"),
@@ -230,7 +230,7 @@ fn bytes(count: Option<u64>) -> String {
     format::or_unknown(count.map(|count| count as f64), format::bytes)
 }
 
-fn source_card(source: &SourceStatus, topics: &[String]) -> Markup {
+fn source_card(source: &SourceStatus, topics: &[String]) -> Html {
     let body = html! { table { tbody {
         @for topic in topics { tr { td.muted { "Topic" } td { a href=(Location::topic(topic)) { (topic) } } } }
         @if !source.slot.is_empty() { tr { td.muted { "Slot" } td.mono { (source.slot) } } }
@@ -241,7 +241,7 @@ fn source_card(source: &SourceStatus, topics: &[String]) -> Markup {
     card("Database", "", &body)
 }
 
-fn view_fields() -> Markup {
+fn view_fields() -> Html {
     html! {
         (form::textarea("Query", "sql", "SELECT item, sum(price) FROM orders GROUP BY item", 6))
         div.fields {
@@ -251,7 +251,7 @@ fn view_fields() -> Markup {
     }
 }
 
-fn view_stats(status: &JobStatus) -> Markup {
+fn view_stats(status: &JobStatus) -> Html {
     let unknown = || format::UNKNOWN.to_owned();
     stats(&[
         ("Late", format::count(status.records_late as usize)),
@@ -270,11 +270,11 @@ fn view_stats(status: &JobStatus) -> Markup {
 }
 
 /// Renders an optional field for the name of a secret's file.
-fn secret(label: &str, name: &str) -> Markup {
+fn secret(label: &str, name: &str) -> Html {
     form::optional(label, name, "file name, optional")
 }
 
-fn error_policy_fields(kind: JobKind) -> Markup {
+fn error_policy_fields(kind: JobKind) -> Html {
     let policies = [
         ("stop", "Stop the job"),
         ("skip", "Skip it"),
@@ -349,7 +349,7 @@ pub(super) async fn detail(cx: &mut Context, kind: JobKind) -> Result<Page> {
 }
 
 /// Renders a job's progress, by partition or in its source database, beside its settings.
-fn tables(job: &Job, location: &Location) -> Markup {
+fn tables(job: &Job, location: &Location) -> Html {
     let partitions = job.status.partitions.iter().map(|partition| {
         vec![
             match partition.topic {
@@ -392,7 +392,7 @@ fn tables(job: &Job, location: &Location) -> Markup {
     }
 }
 
-fn actions(Job { spec, status, .. }: &Job) -> Markup {
+fn actions(Job { spec, status, .. }: &Job) -> Html {
     let kind = spec.kind().to_string();
     let policy = setting_text(&serde_json::json!(spec.on_error));
     let identity = [("kind", kind.as_str()), ("name", &spec.name)];

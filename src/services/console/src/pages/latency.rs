@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tailwater_terminal::UNOPTIMIZED;
 
 use crate::admin_api::{
@@ -208,7 +208,7 @@ async fn broker_page(cx: &Context) -> Result<Page> {
     }))
 }
 
-fn findings(diagnosis: &Diagnosis) -> Markup {
+fn findings(diagnosis: &Diagnosis) -> Html {
     html! {
         @if let Some(change) = &diagnosis.change {
             p.banner.warning { "Latency has risen: " (prose(&change.summary)) "." }
@@ -232,7 +232,7 @@ fn longest_stage(stages: &Stages) -> &str {
 }
 
 /// Renders one bar per stage, each starting where the previous one ends.
-fn waterfall(stages: &Stages) -> Markup {
+fn waterfall(stages: &Stages) -> Html {
     let total = stages.values().sum::<f64>().max(1.0);
     let longest = longest_stage(stages);
 
@@ -264,7 +264,7 @@ fn waterfall(stages: &Stages) -> Markup {
 }
 
 /// Renders the slowest requests of `api`, singly or grouped as the URL says.
-fn slow_requests(mut requests: Vec<SlowRequest>, api: &str, location: &Location) -> Markup {
+fn slow_requests(mut requests: Vec<SlowRequest>, api: &str, location: &Location) -> Html {
     // A column of the heat map links to an interval. Keep only the requests that ended in it.
     let bound = |name| {
         location
@@ -354,7 +354,7 @@ fn grouped(
     title: &str,
     key: impl Fn(&SlowRequest) -> Option<String>,
     location: &Location,
-) -> Markup {
+) -> Html {
     // The requests are sorted slowest first, so a group's first request is its slowest.
     let mut groups: BTreeMap<String, (&SlowRequest, usize)> = BTreeMap::new();
     for request in requests {
@@ -382,7 +382,7 @@ fn grouped(
     .render(location, rows.collect())
 }
 
-fn all_apis(apis: &[ApiLatency], location: &Location) -> Markup {
+fn all_apis(apis: &[ApiLatency], location: &Location) -> Html {
     let rows = apis.iter().map(|latency| {
         let mut row = vec![
             Cell::link(&latency.api, &location.clone().with("api", &latency.api)),
@@ -412,7 +412,7 @@ fn all_apis(apis: &[ApiLatency], location: &Location) -> Markup {
 
 /// Lists the latencies that clients have pushed to any broker (KIP-714). Their metrics are in
 /// milliseconds.
-async fn client_latencies(apis: &[std::sync::Arc<AdminApi>], location: &Location) -> Markup {
+async fn client_latencies(apis: &[std::sync::Arc<AdminApi>], location: &Location) -> Html {
     let scrapes = apis
         .iter()
         .map(|api| tokio::time::timeout(std::time::Duration::from_secs(3), api.get("/metrics")));

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tailwater_analytics_api::{LineageEdge, LineageNode, NodeKind};
 
 use crate::context::Context;
@@ -88,7 +88,7 @@ fn link(node: &LineageNode) -> Option<Location> {
 }
 
 /// Draws the graph as SVG, and highlights `topic`.
-fn graph(edges: &[LineageEdge], topic: &str) -> Markup {
+fn graph(edges: &[LineageEdge], topic: &str) -> Html {
     let corners = layout(edges);
     let right = corners.values().map(|corner| corner.x).max().unwrap_or(0);
     let bottom = corners.values().map(|corner| corner.y).max().unwrap_or(0);

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tailwater_client::{Cluster, Topic};
 use tailwater_schema::{RecordDecoder, RegistryClient, subject_name};
 use tokio::task::block_in_place;
@@ -95,7 +95,7 @@ pub(super) async fn browse(cx: &mut Context) -> Result<Page> {
 
 /// Renders the fields that select schemas for a new record. The subjects `TOPIC-key` and
 /// `TOPIC-value` are filled in if they exist.
-async fn schema_fields(cx: &mut Context, topic: &str) -> Markup {
+async fn schema_fields(cx: &mut Context, topic: &str) -> Html {
     if cx.console.config.registry.is_none() {
         return html! {};
     }
@@ -121,7 +121,7 @@ async fn schema_fields(cx: &mut Context, topic: &str) -> Markup {
     }
 }
 
-fn controls(cluster: &Cluster, location: &Location, has_search: bool) -> Markup {
+fn controls(cluster: &Cluster, location: &Location, has_search: bool) -> Html {
     let mut modes = filter::MODES.to_vec();
     if has_search {
         modes.extend(search::MODES);
@@ -143,7 +143,7 @@ fn controls(cluster: &Cluster, location: &Location, has_search: bool) -> Markup 
 }
 
 /// Renders the empty list that the page's script fills from the event stream.
-fn live_tail(location: &Location) -> Markup {
+fn live_tail(location: &Location) -> Html {
     let stream = Location {
         path: "/messages/tail".to_owned(),
         params: location.params.clone(),
@@ -157,7 +157,7 @@ fn live_tail(location: &Location) -> Markup {
 }
 
 /// Scans for one page of records, and renders it with links to the next page.
-async fn results(cx: &mut Context, topic: &Topic) -> Result<Markup> {
+async fn results(cx: &mut Context, topic: &Topic) -> Result<Html> {
     let page = Box::pin(scan(cx, topic)).await?;
     let offline = topic
         .partitions

@@ -4,7 +4,7 @@
 //! (their HTTP ports). If there are none, as with Apache Kafka, or the user may not see their data,
 //! the page derives a write rate from the end offsets instead.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tailwater_client::OffsetQuery;
 use tailwater_terminal::UNOPTIMIZED;
 
@@ -80,7 +80,7 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
 }
 
 /// Renders the banner that lists the cluster's problems, in the colour of the worst.
-fn health(cx: &Context, brokers: &Brokers) -> Markup {
+fn health(cx: &Context, brokers: &Brokers) -> Html {
     let replication = |is_internal: bool| {
         let topics = brokers
             .cluster
@@ -166,7 +166,7 @@ pub(super) fn throughput_charts(
     points: impl Fn(Rate) -> Vec<Point>,
     period: Period,
     if_empty: &str,
-) -> Markup {
+) -> Html {
     let chart = |rate_in: Rate, rate_out: Rate, format: fn(f64) -> String| {
         let lines = vec![
             ("In".to_owned(), points(rate_in)),
@@ -186,7 +186,7 @@ pub(super) fn throughput_charts(
 }
 
 /// Renders the throughput and latency that were sampled from the admin APIs.
-fn broker_charts(cx: &Context, period: Period) -> Markup {
+fn broker_charts(cx: &Context, period: Period) -> Html {
     let history = &cx.console.history;
     let lines = PERCENTILES.map(|percentile| {
         (
@@ -212,7 +212,7 @@ fn broker_charts(cx: &Context, period: Period) -> Markup {
 }
 
 /// Samples the end offsets of the user's topics, and charts the session's history of their rate.
-async fn offset_rate_chart(cx: &mut Context, brokers: &Brokers, period: Period) -> Markup {
+async fn offset_rate_chart(cx: &mut Context, brokers: &Brokers, period: Period) -> Html {
     let topics = brokers
         .cluster
         .topics

@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use maud::{Markup, html};
+use maud::{Html, html};
 use tailwater_analytics_api::{
     AnalyticsClient, AnalyticsError, Column, QueryEvent, QueryEvents, QueryFormat, QueryRequest,
 };
@@ -47,7 +47,7 @@ pub(super) async fn editor(
 }
 
 /// Renders a link for each table, which fills in a query for its first rows.
-async fn tables(console: &Console, session: &Session) -> Result<Markup> {
+async fn tables(console: &Console, session: &Session) -> Result<Html> {
     let mut tables = console.analytics(session, AnalyticsClient::tables).await?;
 
     // Hide internal topics.
@@ -158,7 +158,7 @@ pub(crate) async fn run(console: &Console, session: &Session, fields: &Location)
     Ok(page(session, fields, &html! { (result) (tables) }))
 }
 
-fn page(session: &Session, fields: &Location, below: &Markup) -> Page {
+fn page(session: &Session, fields: &Location, below: &Html) -> Page {
     let example = "SELECT item, count(*) FROM orders WHERE _timestamp > now() - interval '1 hour' \
                    GROUP BY item";
     let policies = [("fail", "Fail the query"), ("skip", "Skip them")];
@@ -184,7 +184,7 @@ fn page(session: &Session, fields: &Location, below: &Markup) -> Page {
 fn result(
     mut events: QueryEvents,
     browser: &Weak<()>,
-) -> std::result::Result<Markup, AnalyticsError> {
+) -> std::result::Result<Html, AnalyticsError> {
     events.event_bytes_max = EVENT_BYTES_MAX;
     let mut columns = Vec::new();
     let mut rows = Vec::new();
@@ -210,11 +210,12 @@ fn result(
                             }
                         }
                     };
-                    html_bytes += row.0.len();
+                    let row = row.into_string();
+                    html_bytes += row.len();
                     if rows.len() == ROWS_MAX || html_bytes > HTML_BYTES_MAX {
                         break 'events;
                     }
-                    rows.push(row);
+                    rows.push(Html::from_already_escaped(row));
                     chart.push(&columns, &values);
                 }
             }
@@ -264,7 +265,7 @@ fn result(
 }
 
 /// Renders one value: a JSON string without its quotes, and any other JSON as it is.
-fn cell(column: &Column, json: &str) -> Markup {
+fn cell(column: &Column, json: &str) -> Html {
     let text =
         serde_json::from_str::<Option<String>>(json).unwrap_or_else(|_| Some(json.to_owned()));
     html! {

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use similar::{ChangeTag, TextDiff};
 use tailwater_schema::{
     CompatibilityLevel, Json, RegistryClient, SchemaSource, SchemaType, SubjectVersion,
@@ -60,7 +60,7 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
 }
 
 /// Renders the dialog that registers a schema. `subject` is the field that names the subject.
-fn register_dialog(session: &Session, title: &str, subject: &Markup) -> Markup {
+fn register_dialog(session: &Session, title: &str, subject: &Html) -> Html {
     let formats = SchemaType::ALL.map(|format| (format.name(), format.name()));
     let fields = html! {
         div.fields { (subject) (form::select("Format", "format", &formats, None)) }
@@ -71,7 +71,7 @@ fn register_dialog(session: &Session, title: &str, subject: &Markup) -> Markup {
 }
 
 /// Renders the buttons and dialogs that change a subject.
-fn actions(session: &Session, shown: &SubjectVersion, level: CompatibilityLevel) -> Markup {
+fn actions(session: &Session, shown: &SubjectVersion, level: CompatibilityLevel) -> Html {
     let source = &shown.source;
     let subject = ("subject", shown.subject.as_str());
     let references = Vec::from_iter(source.references.iter().map(|reference| {
@@ -140,7 +140,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     Ok(page.await?.without_refresh())
 }
 
-fn controls(shown: &SubjectVersion, base: Option<&SubjectVersion>, versions: &[i32]) -> Markup {
+fn controls(shown: &SubjectVersion, base: Option<&SubjectVersion>, versions: &[i32]) -> Html {
     let numbers: Vec<String> = versions.iter().rev().map(i32::to_string).collect();
     let options: Vec<(&str, &str)> = numbers
         .iter()
@@ -177,7 +177,7 @@ pub(crate) fn text(source: &SchemaSource) -> String {
     visible(lines.trim_end()) + "\n"
 }
 
-fn schema(version: &SubjectVersion) -> Markup {
+fn schema(version: &SubjectVersion) -> Html {
     let text = text(&version.source);
     let references = version.source.references.iter();
     html! {
@@ -190,7 +190,7 @@ fn schema(version: &SubjectVersion) -> Markup {
 }
 
 /// Renders the differences between two texts, line by line.
-pub(crate) fn diff(old: &str, new: &str) -> Markup {
+pub(crate) fn diff(old: &str, new: &str) -> Html {
     let diff = TextDiff::configure()
         .timeout(DIFF_TIME_MAX)
         .diff_lines(old, new);
@@ -203,7 +203,7 @@ pub(crate) fn diff(old: &str, new: &str) -> Markup {
 }
 
 /// Renders up to [`LINES_MAX`] lines, and a note if there are more.
-fn lines(mut all: impl Iterator<Item = Markup>) -> Markup {
+fn lines(mut all: impl Iterator<Item = Html>) -> Html {
     html! {
         @for line in all.by_ref().take(LINES_MAX) { (line) }
         @if all.next().is_some() { i.muted { "Only the first " (LINES_MAX) " lines are shown." } }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tailwater_security::{NamePattern, Operation, Permission, QuotaKey, ResourceType, Scram};
 
 use crate::changes::entity_text;
@@ -39,7 +39,7 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
     Ok(Page::new("Security", body).with_actions(actions))
 }
 
-async fn users(cx: &mut Context) -> Result<Markup> {
+async fn users(cx: &mut Context) -> Result<Html> {
     // Check the permission here, because Apache Kafka does not reject an unauthorized listing with
     // an authorization error.
     cx.check_may_describe_cluster()?;
@@ -70,7 +70,7 @@ async fn users(cx: &mut Context) -> Result<Markup> {
     Ok(table.render(&cx.location, rows.collect()))
 }
 
-fn user_fields() -> Markup {
+fn user_fields() -> Html {
     html! {
         (form::required("User", "user", ""))
         label { span { "Password" } input type="password" name="password" autocomplete="new-password" required; }
@@ -78,7 +78,7 @@ fn user_fields() -> Markup {
     }
 }
 
-async fn acls(cx: &mut Context) -> Result<Markup> {
+async fn acls(cx: &mut Context) -> Result<Html> {
     let mut acls = cx.client.acls().await?;
     acls.sort();
     let rows = acls.iter().map(|acl| {
@@ -140,7 +140,7 @@ fn choice<T: Copy>(
     all: &[T],
     name: fn(T) -> &'static str,
     chosen: T,
-) -> Markup {
+) -> Html {
     let options: Vec<_> = all
         .iter()
         .map(|value| (name(*value), name(*value)))
@@ -148,7 +148,7 @@ fn choice<T: Copy>(
     form::select(label, field, &options, Some(name(chosen)))
 }
 
-fn acl_fields() -> Markup {
+fn acl_fields() -> Html {
     html! {
         div.fields { (form::required("Principal", "principal", "User:alice")) (form::optional("Host", "host", "*")) }
         div.fields {
@@ -163,7 +163,7 @@ fn acl_fields() -> Markup {
     }
 }
 
-async fn quotas(cx: &mut Context) -> Result<Markup> {
+async fn quotas(cx: &mut Context) -> Result<Html> {
     let mut rows = Vec::new();
     for (entity, quotas) in cx.client.quotas().await? {
         for (key, value) in &quotas {
@@ -202,7 +202,7 @@ async fn quotas(cx: &mut Context) -> Result<Markup> {
     Ok(table.render(&cx.location, rows))
 }
 
-fn quota_fields() -> Markup {
+fn quota_fields() -> Html {
     html! {
         div.fields {
             (form::optional("User", "user", ""))

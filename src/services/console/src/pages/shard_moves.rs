@@ -1,7 +1,7 @@
 //! The table of partitions that have moved between the *shards* (per-core threads) of a broker. The
 //! page of the brokers shows it for all topics, and the page of a topic for that topic.
 
-use maud::Markup;
+use maud::Html;
 use tailwater_client::ShardMove;
 
 use crate::location::Location;
@@ -9,7 +9,7 @@ use crate::view::table::{Cell, Table};
 use crate::view::{card, format};
 
 /// Renders the moves in a card, newest first.
-pub(super) fn moves_card(location: &Location, moves: &[ShardMove]) -> Markup {
+pub(super) fn moves_card(location: &Location, moves: &[ShardMove]) -> Html {
     let rows = moves.iter().map(|moved| {
         vec![
             Cell::text(&format::timestamp(moved.time_ms)),

@@ -4,7 +4,7 @@
 //! A partition is *hot* if it has much more traffic than the others, according to the rates that
 //! the brokers report. A key is *hot* if it has at least a tenth of a partition's newest records.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tailwater_client::{Topic, TopicLoad};
 
 use crate::context::Context;
@@ -16,7 +16,7 @@ use crate::view::{Tone, empty, format, or_problem, problem};
 
 const KEY_BYTES_MAX: usize = 200;
 
-pub(super) async fn tab(cx: &mut Context, topic: &Topic) -> Markup {
+pub(super) async fn tab(cx: &mut Context, topic: &Topic) -> Html {
     let (load, traffic) = match Box::pin(cx.client.topic_load(topic)).await {
         Ok(Some(load)) => {
             let table = partitions(cx, &load);
@@ -40,13 +40,13 @@ pub(super) async fn tab(cx: &mut Context, topic: &Topic) -> Markup {
 
 /// Renders the advice for a topic with hot partitions or too few partitions. Errors are ignored
 /// here, because [`tab`] shows them.
-pub(super) async fn advice(cx: &mut Context, topic: &Topic) -> Markup {
+pub(super) async fn advice(cx: &mut Context, topic: &Topic) -> Html {
     let load = Box::pin(cx.client.topic_load(topic)).await;
     let advice = load.unwrap_or_default().and_then(|load| load.advice());
     html! { @if let Some(advice) = advice { p.banner.warning { (advice) } } }
 }
 
-fn partitions(cx: &Context, load: &TopicLoad) -> Markup {
+fn partitions(cx: &Context, load: &TopicLoad) -> Html {
     let rows = load.partitions.iter().map(|(&index, traffic)| {
         vec![
             Cell::id(index.into(), None),
@@ -76,7 +76,7 @@ fn partitions(cx: &Context, load: &TopicLoad) -> Markup {
 
 /// Samples the newest records of some partitions, and renders the keys that dominate them. This
 /// counts against the console's limit on concurrent reads of records.
-async fn hot_keys(cx: &mut Context, topic: &Topic, load: Option<&TopicLoad>) -> Result<Markup> {
+async fn hot_keys(cx: &mut Context, topic: &Topic, load: Option<&TopicLoad>) -> Result<Html> {
     let _permits = cx.console.admit_scan(&cx.session).await?;
     let keys = cx.client.hot_keys(topic, load).await?;
     let rows = keys.iter().map(|hot| {

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tailwater_client::{Cluster, OffsetQuery, RemoteStatus, Topic, TopicPartition, TopicShards};
 
 use super::groups::GroupLags;
@@ -285,7 +285,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     }))
 }
 
-fn partitions(cx: &Context, topic: &Topic, logs: &Logs, shards: Option<&TopicShards>) -> Markup {
+fn partitions(cx: &Context, topic: &Topic, logs: &Logs, shards: Option<&TopicShards>) -> Html {
     let is_tiered = logs.remote_bytes(topic).is_some();
     let rows = topic.partitions.iter().map(|partition| {
         let position = TopicPartition::new(topic.name.clone(), partition.index);

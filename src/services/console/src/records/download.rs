@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use tailwater_client::{JsonRecord, OffsetQuery, Record};
 use tailwater_schema::RecordDecoder;
@@ -28,7 +28,7 @@ pub(crate) const PATH: &str = "/messages/download";
 const FILE_BYTES_MAX: usize = 16 << 20;
 
 /// Renders the links that download the records at these partitions and offsets.
-pub(crate) fn links(console: &Console, topic: &str, positions: &[(i32, i64)]) -> Markup {
+pub(crate) fn links(console: &Console, topic: &str, positions: &[(i32, i64)]) -> Html {
     let link = Location::new(PATH)
         .with("topic", topic)
         .with("records", encode_positions(positions.iter().copied()));

@@ -3,7 +3,7 @@
 //! [`format()`] splits the text into tokens instead of parsing it into a tree, so key order,
 //! duplicate keys and number precision are preserved.
 
-use maud::{Markup, PreEscaped, html};
+use maud::{Html, html};
 
 use super::render::visible;
 
@@ -16,7 +16,7 @@ const ALLOWANCE_BYTES: usize = 16 << 10;
 
 /// Returns the formatted text, or `None` if it is not a JSON object or array, or would become too
 /// large.
-pub(super) fn format(text: &str) -> Option<Markup> {
+pub(super) fn format(text: &str) -> Option<Html> {
     if !text.trim_start().starts_with(['{', '[']) {
         return None;
     }
@@ -79,7 +79,7 @@ pub(super) fn format(text: &str) -> Option<Markup> {
         }
         is_after_opening = is_opening;
     }
-    Some(PreEscaped(out))
+    Some(Html::from_already_escaped(out))
 }
 
 /// Returns the length of the first token of valid JSON.

@@ -4,7 +4,7 @@
 use std::fmt::Write as _;
 
 use bytes::Bytes;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tailwater_client::Record;
 use tailwater_security::escape;
 
@@ -60,7 +60,7 @@ fn hex(bytes: &[u8], limit: usize) -> String {
 }
 
 /// Renders up to `limit` bytes of a key or value inline, as text or in hexadecimal.
-pub(crate) fn summary(bytes: Option<&Bytes>, limit: usize) -> Markup {
+pub(crate) fn summary(bytes: Option<&Bytes>, limit: usize) -> Html {
     html! {
         @match bytes {
             None => { i.muted { "null" } }
@@ -76,7 +76,7 @@ pub(crate) fn summary(bytes: Option<&Bytes>, limit: usize) -> Markup {
 }
 
 /// Renders a key or value under a heading with its kind and size.
-fn field(label: &str, bytes: Option<&Bytes>, limit: usize) -> Markup {
+fn field(label: &str, bytes: Option<&Bytes>, limit: usize) -> Html {
     let Some(bytes) = bytes else {
         return html! { h3 { (label) " " span.muted { "null" } } };
     };
@@ -100,7 +100,7 @@ fn field(label: &str, bytes: Option<&Bytes>, limit: usize) -> Markup {
 }
 
 /// Renders a record's value, key and headers, each cut off at a size derived from `limit`.
-pub(crate) fn details(record: &Record, limit: usize) -> Markup {
+pub(crate) fn details(record: &Record, limit: usize) -> Html {
     html! {
         div.record-details {
             div { (field("Value", record.value.as_ref(), limit)) }
@@ -131,7 +131,7 @@ pub(crate) fn link(topic: &str, partition: i32, offset: i64) -> Location {
         .with("offset", offset)
 }
 
-pub(crate) fn heading() -> Markup {
+pub(crate) fn heading() -> Html {
     html! {
         div.record-heading {
             span { "Timestamp" }
@@ -144,7 +144,7 @@ pub(crate) fn heading() -> Markup {
 }
 
 /// Renders a record as a row that expands.
-pub(crate) fn row(topic: &str, partition: i32, record: &Record) -> Markup {
+pub(crate) fn row(topic: &str, partition: i32, record: &Record) -> Html {
     html! {
         details.record {
             summary {

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use maud::Markup;
+use maud::Html;
 use tailwater_client::{Consumer, OffsetQuery, Record, Tokio, Topic};
 use tailwater_schema::RecordDecoder;
 use tokio::task::block_in_place;
@@ -41,7 +41,7 @@ const POLL_WAIT: Duration = Duration::from_millis(100);
 
 /// One page of a scan.
 pub(crate) struct ScanResult {
-    pub(crate) rows: Vec<Markup>,
+    pub(crate) rows: Vec<Html>,
     /// The partition and offset of each row.
     pub(crate) positions: Vec<(i32, i64)>,
     /// The position to continue from, or `None` if everything was read.
@@ -55,7 +55,7 @@ pub(crate) struct ScanResult {
 struct Match {
     timestamp: i64,
     offset: i64,
-    row: Markup,
+    row: Html,
 }
 
 /// The progress in one partition.

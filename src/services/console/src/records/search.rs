@@ -2,7 +2,7 @@
 //! log. The analytics service maintains the index and runs the search, and the hits are rendered
 //! like any other records.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tailwater_analytics_api::{SearchHit, SearchMode, SearchRequest, SearchSort};
 use tailwater_client::{Header, Record};
 
@@ -33,7 +33,7 @@ pub(crate) fn mode(location: &Location) -> Option<SearchMode> {
 }
 
 /// Searches the topic's index for the URL's filter, and renders the hits.
-pub(crate) async fn results(cx: &mut Context, topic: &str, mode: SearchMode) -> Result<Markup> {
+pub(crate) async fn results(cx: &mut Context, topic: &str, mode: SearchMode) -> Result<Html> {
     let Some(query) = cx.location.get("filter") else {
         return Ok(empty(
             "Enter a search as the filter, such as `customer:alice AND price:>10`.",

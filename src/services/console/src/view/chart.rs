@@ -7,7 +7,7 @@ use std::error::Error;
 use std::ops::Range;
 use tailwater_client::now_ms;
 
-use maud::{Markup, PreEscaped, html};
+use maud::{Html, html};
 use plotters::prelude::*;
 
 use super::{empty, format, segmented};
@@ -70,7 +70,7 @@ impl Period {
             .collect()
     }
 
-    pub(crate) fn selector(self, location: &Location) -> Markup {
+    pub(crate) fn selector(self, location: &Location) -> Html {
         segmented(location, "last", &RANGES, &self.seconds.to_string())
     }
 }
@@ -86,7 +86,7 @@ pub(crate) struct Chart {
 
 impl Chart {
     /// Renders the chart and its legend, or the message `if_empty` if no point is in the period.
-    pub(crate) fn render(mut self, period: Period, if_empty: &str) -> Markup {
+    pub(crate) fn render(mut self, period: Period, if_empty: &str) -> Html {
         let range = period.range_ms();
         self.lines.truncate(LINES_MAX);
         for (_, points) in &mut self.lines {
@@ -108,7 +108,7 @@ impl Chart {
         html! {
             figure.chart data-axis=(axis) {
                 // plotters escapes its text, which is only numbers and times.
-                div.plot { (PreEscaped(svg)) div.crosshair hidden {} }
+                div.plot { (Html::from_already_escaped(svg)) div.crosshair hidden {} }
                 figcaption {
                     @for (index, (label, points)) in self.lines.iter().enumerate() {
                         @let values: Vec<_> = points.iter().map(|point| (point.at_ms, (self.format)(point.value))).collect();

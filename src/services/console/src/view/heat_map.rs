@@ -5,7 +5,7 @@
 //! A column links to the slowest requests of its interval, with the URL parameters `since` and
 //! `until`. The SVG is written by hand, because the charting library cannot draw links.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::chart::Period;
 use super::format;
@@ -35,7 +35,7 @@ fn height(nanos: f64) -> f64 {
     ((nanos.max(1.0).log10() - low) / (high - low)).clamp(0.0, 1.0)
 }
 
-pub(crate) fn render(intervals: &[Interval], period: Period, location: &Location) -> Markup {
+pub(crate) fn render(intervals: &[Interval], period: Period, location: &Location) -> Html {
     let range = period.range_ms();
     let x = |at_ms: i64| {
         let fraction = (at_ms - range.start) as f64 / (range.end - range.start) as f64;
@@ -77,7 +77,7 @@ pub(crate) fn render(intervals: &[Interval], period: Period, location: &Location
 
 /// Draws one interval: a cell for each row that has requests, and below them a mark for each kind
 /// of event.
-fn column(interval: &Interval, since_ms: i64, x: f64, width: f64) -> Markup {
+fn column(interval: &Interval, since_ms: i64, x: f64, width: f64) -> Html {
     // Add each histogram bucket to the row that contains its upper bound.
     let mut rows = [0.0; ROWS];
     for (_, upper_ns, count) in &interval.buckets {

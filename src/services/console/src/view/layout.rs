@@ -3,8 +3,8 @@
 //! user has just made.
 
 use axum::http::StatusCode;
-use axum::response::{Html, IntoResponse, Response};
-use maud::{DOCTYPE, Markup, html};
+use axum::response::{IntoResponse, Response};
+use maud::{DOCTYPE, Html, html};
 use tailwater_client::now_ms;
 
 use super::{form, format, problem, prose};
@@ -123,15 +123,15 @@ const SECTIONS: &[Section] = &[
 /// The content of a page.
 pub(crate) struct Page {
     title: String,
-    actions: Markup,
-    body: Markup,
+    actions: Html,
+    body: Html,
     status: StatusCode,
     /// Whether the browser reloads the content every few seconds.
     is_refreshed: bool,
 }
 
 impl Page {
-    pub(crate) fn new(title: &str, body: Markup) -> Self {
+    pub(crate) fn new(title: &str, body: Html) -> Self {
         Self {
             title: title.to_owned(),
             actions: html! {},
@@ -153,7 +153,7 @@ impl Page {
     }
 
     /// Sets the controls beside the heading.
-    pub(crate) fn with_actions(self, actions: Markup) -> Self {
+    pub(crate) fn with_actions(self, actions: Html) -> Self {
         Self { actions, ..self }
     }
 
@@ -171,12 +171,12 @@ impl Page {
     }
 }
 
-pub(crate) fn brand() -> Markup {
+pub(crate) fn brand() -> Html {
     html! { a.brand href="/" { img src="/assets/icon.svg" alt="" width="26" height="26"; "Tailwater" } }
 }
 
 /// Returns a complete HTML document as a response.
-pub(crate) fn document(status: StatusCode, title: &str, body: &Markup) -> Response {
+pub(crate) fn document(status: StatusCode, title: &str, body: &Html) -> Response {
     let document = html! {
         (DOCTYPE)
         html lang="en" {
@@ -191,7 +191,7 @@ pub(crate) fn document(status: StatusCode, title: &str, body: &Markup) -> Respon
             body { (body) }
         }
     };
-    (status, Html(document.into_string())).into_response()
+    (status, axum::response::Html(document.into_string())).into_response()
 }
 
 /// Renders a page inside the frame. A page without a title gets the label of its section.
@@ -254,7 +254,7 @@ fn is_available(console: &Console, path: &str) -> bool {
     }
 }
 
-fn sidebar(console: &Console, session: &Session, current: Option<&str>) -> Markup {
+fn sidebar(console: &Console, session: &Session, current: Option<&str>) -> Html {
     let sections = SECTIONS
         .iter()
         .filter(|section| is_available(console, section.paths[0]));

@@ -8,7 +8,7 @@ pub(crate) mod layout;
 pub(crate) mod result_chart;
 pub(crate) mod table;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::error::{ConsoleError, Result};
 use crate::location::Location;
@@ -33,30 +33,30 @@ impl Tone {
     }
 }
 
-pub(crate) fn badge(text: &str, tone: Tone) -> Markup {
+pub(crate) fn badge(text: &str, tone: Tone) -> Html {
     html! { span.badge.(tone.class()) { (text) } }
 }
 
 /// Renders a row of labelled values.
-pub(crate) fn stats(values: &[(&str, String)]) -> Markup {
+pub(crate) fn stats(values: &[(&str, String)]) -> Html {
     html! { dl.stats { @for (label, value) in values { div { dt { (label) } dd { (value) } } } } }
 }
 
-pub(crate) fn card(title: &str, note: &str, body: &Markup) -> Markup {
+pub(crate) fn card(title: &str, note: &str, body: &Html) -> Html {
     html! { section.card { header { h2 { (title) } span.muted { (note) } } (body) } }
 }
 
-pub(crate) fn empty(message: &str) -> Markup {
+pub(crate) fn empty(message: &str) -> Html {
     html! { div.empty { p { (prose(message)) } } }
 }
 
 /// Renders a message in which backticks enclose code.
-pub(crate) fn prose(text: &str) -> Markup {
+pub(crate) fn prose(text: &str) -> Html {
     html! { @for (index, part) in text.split('`').enumerate() { @if index % 2 == 1 { code { (part) } } @else { (part) } } }
 }
 
 /// Renders an error with its heading and advice.
-pub(crate) fn problem(error: &ConsoleError) -> Markup {
+pub(crate) fn problem(error: &ConsoleError) -> Html {
     let explanation = error.explain();
     let message = error.to_string();
     // Further lines are code, such as the statements that prepare a database.
@@ -72,7 +72,7 @@ pub(crate) fn problem(error: &ConsoleError) -> Markup {
 }
 
 /// Renders a panel's content, or the reason why it is unavailable.
-pub(crate) fn or_problem(content: Result<Markup>) -> Markup {
+pub(crate) fn or_problem(content: Result<Html>) -> Html {
     content.unwrap_or_else(|error| problem(&error))
 }
 
@@ -83,7 +83,7 @@ fn choices(
     name: &str,
     options: &[(&str, &str)],
     chosen: &str,
-) -> Markup {
+) -> Html {
     html! {
         nav.(class) {
             @for (value, label) in options {
@@ -93,7 +93,7 @@ fn choices(
     }
 }
 
-pub(crate) fn tabs(base: &Location, options: &[(&str, &str)], chosen: &str) -> Markup {
+pub(crate) fn tabs(base: &Location, options: &[(&str, &str)], chosen: &str) -> Html {
     choices("tabs", base, "tab", options, chosen)
 }
 
@@ -102,13 +102,13 @@ pub(crate) fn segmented(
     name: &str,
     options: &[(&str, &str)],
     chosen: &str,
-) -> Markup {
+) -> Html {
     choices("segmented", base, name, options, chosen)
 }
 
 /// Renders a bar that starts at `start` and has the length `length`, both as fractions of the
 /// width.
-pub(crate) fn bar(start: f64, length: f64, tone: Tone) -> Markup {
+pub(crate) fn bar(start: f64, length: f64, tone: Tone) -> Html {
     let percent = |ratio: f64| format!("{:.1}%", ratio.clamp(0.0, 1.0) * 100.0);
 
     // A bar is at least 0.4% wide, so that it is always visible.

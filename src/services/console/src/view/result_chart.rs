@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use maud::Markup;
+use maud::Html;
 use serde_json::value::RawValue;
 use tailwater_analytics_api::Column;
 
@@ -68,7 +68,7 @@ impl ResultChart {
     }
 
     /// Returns the chart, if a line has several points.
-    pub(crate) fn render(mut self) -> Option<Markup> {
+    pub(crate) fn render(mut self) -> Option<Html> {
         if self.lines.values().all(|points| points.len() <= 1) {
             return None;
         }

@@ -6,7 +6,7 @@
 
 use std::cmp::Ordering;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{Tone, badge, bar, empty, form, format};
 use crate::location::Location;
@@ -24,12 +24,12 @@ pub(crate) struct Cell {
     text: String,
     number: Option<f64>,
     is_numeric: bool,
-    markup: Markup,
+    markup: Html,
 }
 
 impl Cell {
     /// Creates a cell that is searched and sorted as `text`.
-    pub(crate) fn custom(text: &str, markup: Markup) -> Self {
+    pub(crate) fn custom(text: &str, markup: Html) -> Self {
         Self {
             text: text.to_lowercase(),
             number: None,
@@ -57,7 +57,7 @@ impl Cell {
         Self::custom(text, badge(text, tone))
     }
 
-    pub(crate) fn actions(markup: Markup) -> Self {
+    pub(crate) fn actions(markup: Html) -> Self {
         Self::custom("", html! { div.row-actions { (markup) } })
     }
 
@@ -138,7 +138,7 @@ pub(crate) struct Table<'a> {
 
 impl Table<'_> {
     /// Renders the page of `rows` that the URL selects, after searching and sorting them.
-    pub(crate) fn render(&self, location: &Location, mut rows: Vec<Vec<Cell>>) -> Markup {
+    pub(crate) fn render(&self, location: &Location, mut rows: Vec<Vec<Cell>>) -> Html {
         if rows.is_empty() {
             return empty(self.if_empty);
         }
@@ -235,7 +235,7 @@ impl Table<'_> {
 }
 
 /// Renders the range of rows shown, and links to other pages. `page` counts from 1.
-fn pagination(location: &Location, key: &str, page: usize, rows: usize) -> Markup {
+fn pagination(location: &Location, key: &str, page: usize, rows: usize) -> Html {
     let pages = rows.div_ceil(PAGE_ROWS);
     let links = [
         ("First", 1),

@@ -97,18 +97,20 @@ impl Modify for SharedParts {
             }
 
             // Every request body that is an array is a batch of records.
-            let bodies = operation.request_body.iter_mut();
-            for content in bodies.flat_map(|body| body.content.values_mut()) {
-                if let Some(RefOr::T(Schema::Array(batch))) = &mut content.schema {
+            let Some(RefOr::T(body)) = &mut operation.request_body else {
+                continue;
+            };
+            for content in body.content.values_mut() {
+                if let RefOr::T(content) = content
+                    && let Some(RefOr::T(Schema::Array(batch))) = &mut content.schema
+                {
                     batch.min_items = Some(1);
                     batch.max_items = Some(BATCH_RECORDS_MAX);
                 }
             }
 
             // The body of a single record is optional, because an empty body is an empty value.
-            if operation.operation_id.as_deref() == Some("produce_record")
-                && let Some(body) = &mut operation.request_body
-            {
+            if operation.operation_id.as_deref() == Some("produce_record") {
                 body.required = None;
             }
         }

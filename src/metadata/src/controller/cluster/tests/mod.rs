@@ -294,7 +294,7 @@ impl Cluster {
 
 fn reassignment(target: Option<&[i32]>) -> AlterReassignmentsRequest {
     AlterReassignmentsRequest {
-        reassignments: vec![("t".to_owned(), 0, target.map(BrokerIds::from_slice))],
+        reassignments: vec![("t".to_owned(), 0, target.map(BrokerIds::from))],
         allow_replication_factor_change: true,
     }
 }

@@ -194,7 +194,7 @@ mod tests {
     }
 
     fn row(text: &str) -> Vec<Cell<'_>> {
-        let cell = |it| Some(str::as_bytes(it).into()).filter(|_| it != "NULL");
+        let cell = |text| (text != "NULL").then(|| str::as_bytes(text).into());
         text.split(',').map(cell).collect()
     }
 

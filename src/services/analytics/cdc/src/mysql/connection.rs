@@ -4,6 +4,8 @@ use std::io::{self, ErrorKind};
 use std::time::Instant;
 
 use bytes::BytesMut;
+use mysql_common::auth::plugins::caching_sha2_password::scramble_sha256;
+use mysql_common::auth::plugins::mysql_native_password::scramble_native;
 use mysql_common::collations::CollationId;
 use mysql_common::constants::{CapabilityFlags, Command};
 use mysql_common::io::ParseBuf;
@@ -95,11 +97,17 @@ pub(super) fn serialized(message: &impl MySerialize) -> Vec<u8> {
 }
 
 fn scramble(plugin: &AuthPlugin<'_>, password: &str, nonce: &[u8]) -> io::Result<Vec<u8>> {
+    let nonce = nonce.first_chunk().ok_or_else(malformed)?;
+    let password = password.as_bytes();
+
+    // The proof of an empty password is empty.
     match plugin {
-        AuthPlugin::MysqlNativePassword | AuthPlugin::CachingSha2Password => Ok(plugin
-            .gen_data(Some(password), nonce)
-            .map(|data| data.to_vec())
-            .unwrap_or_default()),
+        AuthPlugin::MysqlNativePassword => {
+            Ok(scramble_native(nonce, password).map_or_default(Vec::from))
+        }
+        AuthPlugin::CachingSha2Password => {
+            Ok(scramble_sha256(nonce, password).map_or_default(Vec::from))
+        }
         _ => Err(io::Error::other(
             "the user must exist, and authenticate with caching_sha2_password or \
              mysql_native_password",
@@ -227,11 +235,12 @@ impl Connection {
                             .zip(nonce.iter().cycle())
                             .map(|(byte, mask)| byte ^ mask),
                     );
-                    // The library panics if the key is invalid.
-                    self.send(
-                        &std::panic::catch_unwind(|| mysql_common::crypto::encrypt(&masked, key))
-                            .map_err(|_| malformed())?,
-                    )?;
+                    // The library may also panic if the key is invalid.
+                    let encrypt = || mysql_common::crypto::encrypt(&masked, key);
+                    let Ok(Ok(encrypted)) = std::panic::catch_unwind(encrypt) else {
+                        return Err(malformed());
+                    };
+                    self.send(&encrypted)?;
                 }
                 _ => return Err(malformed()),
             }
