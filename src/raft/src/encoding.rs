@@ -152,7 +152,7 @@ impl Encoded for Membership {
         let mut voter_sets = Vec::new();
         for _ in 0..sets {
             let voters = r.count(MEMBER_ID_BYTES)?;
-            require(r, voters <= count, "voter count")?;
+            require(r, (1..=count).contains(&voters), "voter count")?;
             let voters = (0..voters).map(|_| MemberId::decode(r));
             voter_sets.push(voters.collect::<Result<BTreeSet<_>, _>>()?);
         }
