@@ -25,9 +25,12 @@ const OVERLOADED_FROM: f64 = 0.85;
 /// A shard counts as preempted if it waits for its CPU for at least this fraction of the time.
 const PREEMPTED_FROM: f64 = 0.1;
 
-/// The shortest pause that is reported singly, and the interval between checks while a shard is in
-/// use.
+/// The shortest pause that is reported singly.
 pub(crate) const PAUSE_MIN: Duration = Duration::from_millis(100);
+
+/// The intervals between the checks for pauses while a shard is in use. They vary, because checks at
+/// a fixed interval would fall into step with pauses of the same period, and miss them all.
+const CHECK_INTERVALS_MS: [u64; 5] = [61, 89, 73, 97, 53];
 
 /// The shortest pause that can be told from the inaccuracy of a timer.
 const SHORT_PAUSE_MIN: Duration = Duration::from_millis(4);
@@ -215,11 +218,11 @@ pub(crate) async fn watch_pauses(state: &BrokerState) {
         let stat = Schedstat::from_file("/proc/thread-self/schedstat").ok()?;
         Some(Duration::from_nanos(stat.run_delay + stat.sum_exec_runtime))
     };
-    loop {
+    for often_ms in CHECK_INTERVALS_MS.into_iter().cycle() {
         // Check often only while there are requests, so that an idle broker rarely wakes up.
         let checks_often = state.serving().is_some_and(is_in_use);
         let interval = if checks_often {
-            PAUSE_MIN
+            Duration::from_millis(often_ms)
         } else {
             SAMPLE_INTERVAL
         };

@@ -290,6 +290,7 @@ FAULTS = [
     Fault("busy process", busy_process, "shard_preempted", "shard 0"),
     SIGSTOP,
     Fault("short stops", again_and_again(lambda node: node.paused(), 0.015, 0.008), "paused", "again and again"),
+    Fault("periodic stops", again_and_again(lambda node: node.paused(), 0.07, 0.03), "paused", "again and again"),
     Fault("cgroup freezer", again_and_again(lambda node: node.cgroup.frozen(), 0.5, 0.3), "paused"),
     Fault("frozen file system", again_and_again(lambda node: node.volume.frozen(), 0.3, 0.1), "unknown", "", DISK),
     Fault("slow link", slow_link, "network", "", "read"),
