@@ -173,7 +173,11 @@ impl Request {
             },
             request_tag::VOTE => Body::Vote {
                 last: decode_position(r, term)?,
-                transfer_from: Option::decode(r)?,
+                // Only a leader authorizes a transfer, so its election was won.
+                transfer_from: Option::decode(r)?.map(|leader| Vote {
+                    committed: true,
+                    ..leader
+                }),
             },
             request_tag::PRE_VOTE => Body::PreVote {
                 last: decode_position(r, term)?,

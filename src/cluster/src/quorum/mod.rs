@@ -120,6 +120,8 @@ pub(crate) struct Quorum {
     next_mismatch_warning: Cell<Instant>,
     /// Set by every controller request from another node; see [`Self::resign_if_unreachable`].
     has_peer_request: Cell<bool>,
+    /// See [`Self::last_leader_contact`].
+    last_led_at: Cell<Option<Instant>>,
     /// `broker.session.timeout.ms`.
     session_timeout_min: Duration,
     /// The latest result of the peer monitor.
@@ -217,6 +219,7 @@ impl Quorum {
             next_mismatch_warning: Cell::new(now()),
             has_seen_other_cluster: Cell::new(false),
             has_peer_request: Cell::new(false),
+            last_led_at: Cell::new(None),
             session_timeout_min: config.session_timeout,
             peer_status: RefCell::default(),
             active: RefCell::default(),
@@ -312,13 +315,16 @@ impl Quorum {
     }
 
     /// Returns when a Raft leader last contacted this node, or `None` if none has or if this node
-    /// leads.
+    /// leads. A former leader counts the last call in which it led, because its successor may be
+    /// unable to reach it.
     pub(crate) fn last_leader_contact(&self) -> Option<Instant> {
         let status = self.raft.status();
         if status.leader == Some(self.raft.id()) {
+            self.last_led_at.set(Some(now()));
             return None;
         }
-        status.last_leader_contact.map(|contact| contact.at)
+        let contact = status.last_leader_contact.map(|contact| contact.at);
+        contact.max(self.last_led_at.get())
     }
 
     fn is_voter(&self, node_id: i32) -> bool {

@@ -97,6 +97,29 @@ fn impossible_requests_are_rejected_without_effect() {
     });
 }
 
+#[test]
+fn vote_request_of_a_transfer_names_the_leader_as_its_followers_know_it() {
+    run(1, async |q| {
+        let leader = q.form(3).await;
+        let [successor, voter] = others(leader);
+        q.propose("a").await;
+        q.caught_up(voter).await;
+        let voter = q.node(voter);
+        let status = voter.status();
+        let vote = Vote::new(status.term + 1, q.node(successor).id());
+
+        // The leader's lease has not expired, so only its own authorization gets the vote.
+        for (authorizer, is_granted) in [(successor, false), (leader, true)] {
+            let body = Body::Vote {
+                last: Some(log_id(status.term, status.applied - 1)),
+                transfer_from: Some(Vote::new_committed(status.term, q.node(authorizer).id())),
+            };
+            let response = Response::decode(&send(&voter, vote, body).await.unwrap()).unwrap();
+            assert!(matches!(response, Response::Ballot { granted, .. } if granted == is_granted));
+        }
+    });
+}
+
 /// Returns a request with small random terms and indexes, so that it often passes the first checks.
 fn random_request(term: u64, end: u64, ids: &[MemberId]) -> (Vote, Body) {
     let term = (term + pick(3)).saturating_sub(1);
