@@ -3,7 +3,6 @@
 import contextlib
 import http.client
 import os
-import select
 import signal
 import socket
 from pathlib import Path
@@ -175,12 +174,18 @@ def test_ends_work_that_never_yields(service, queries):
         assert workers(service) == []
 
 
-def test_query_does_not_outlive_a_killed_service(service, queries, cleanup):
+def test_query_does_not_outlive_a_killed_service(service, queries):
     queries.open(ENDLESS, events=True)
-    worker = os.pidfd_open(workers(service)[0])
-    cleanup.callback(os.close, worker)
+    status = Path(f"/proc/{workers(service)[0]}/status")
+
+    def has_exited():
+        try:
+            return "\nState:\tZ" in status.read_text()
+        except FileNotFoundError, ProcessLookupError:
+            return True
+
     service.restart()
-    assert select.select([worker], [], [], 60)[0]
+    wait_until("the query's process has exited", has_exited)
 
 
 def test_stops_at_the_time_limit(queries):

@@ -162,7 +162,8 @@ def install_rest():
     once("node", [SERVICES / "node/package-lock.json"], node)
     once("go", (SERVICES / "go").rglob("*.*"), go)
     once("guests", GUESTS.iterdir(), guests)
-    run("rustup", "--quiet", "target", "add", "wasm32-unknown-unknown", cwd=TESTS)
+    # The templates are built outside the checkout, and so with the default toolchain.
+    run("rustup", "--quiet", "target", "add", "wasm32-unknown-unknown", cwd=CACHE)
     once(MYSQL.name, [], mysql)
     once(GRPCURL.name, [], grpcurl)
     once("tpch-1.2", [], jar("io.trino.tpch:tpch:1.2"))
