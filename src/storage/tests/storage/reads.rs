@@ -232,6 +232,14 @@ pub fn check_index_bit_flip(seed: u64) {
     sim.faults().corrupt(&path, at, bit).unwrap();
     solo(&mut sim, &tiny_memory(), |started| async move {
         let log = started.log_with(0, rolling());
+        // The flipped bit is in one of the first four entries, and only a read that starts at such
+        // an entry uses it. Descend, so that no read continues from the one before.
+        let end = log.log_end_offset().0;
+        for from in (0..40).rev() {
+            let read = log.read(from, end, 1, usize::MAX).await.unwrap();
+            let header = BatchHeader::parse(&read.slices.concat()).unwrap();
+            assert_eq!(header.base_offset, from);
+        }
         check_bounds(&log).await;
     });
 }
