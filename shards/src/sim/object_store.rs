@@ -22,6 +22,8 @@ use crate::object_store::{
 use crate::time::{Instant, now, random_u64, sleep_until};
 
 const DEFAULT_LATENCY: Range<Duration> = Duration::from_millis(1)..Duration::from_millis(5);
+/// The time until the response to an unanswered request, which no caller waits for.
+const NEVER: Duration = Duration::from_hours(24);
 
 /// The faults of a [`SimObjectStore`]. The default has none. Rates are per 1000 requests.
 #[derive(Clone, Copy, Debug, Default)]
@@ -40,6 +42,12 @@ pub struct ObjectFaults {
     pub late_per_1000: u64,
     /// See `late_per_1000`.
     pub late_max: Duration,
+    /// The rate of requests that take `straggler_delay` longer than the others.
+    pub stragglers_per_1000: u64,
+    /// See `stragglers_per_1000`.
+    pub straggler_delay: Duration,
+    /// The rate of requests that take effect as usual, but never get a response.
+    pub unanswered_per_1000: u64,
     /// Create-only puts overwrite, as on some S3-compatible servers.
     pub ignores_create_only: bool,
 }
@@ -232,12 +240,20 @@ impl StoreState {
 
         let mut rng = Rng::new(random_u64(), 0);
         let Range { start, end } = self.latency.clone().unwrap_or(DEFAULT_LATENCY);
-        let latency = start + up_to(&mut rng, end.saturating_sub(start));
+        let mut latency = start + up_to(&mut rng, end.saturating_sub(start));
+        if rng.chance(self.faults.stragglers_per_1000) {
+            latency += self.faults.straggler_delay;
+        }
+        let effect_delay = up_to(&mut rng, latency);
+        if rng.chance(self.faults.unanswered_per_1000) {
+            latency = NEVER;
+        }
+
         let fails = rng.chance(self.faults.fail_before_per_1000);
         let random_error = fails.then_some(ObjectErrorKind::Unavailable);
 
         RequestPlan {
-            effect_at: now() + up_to(&mut rng, latency),
+            effect_at: now() + effect_delay,
             response_at: now() + latency,
             error: self.faults.fail_all.or(random_error),
             rng,

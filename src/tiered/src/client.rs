@@ -1,8 +1,12 @@
-//! Requests to the object store, with timeouts, retries, counters and failure logs.
+//! Requests to the object store, with hedging, timeouts, retries, counters and failure logs.
 //!
 //! A [`Client`] moves stored bytes, and knows nothing about their format. Every request goes
 //! through [`Client::request`]. Before a shard's first put, the client probes that the store
 //! honours create-only puts, because fencing depends on them.
+//!
+//! A request has up to three *attempts*, one after the other. An attempt that takes unusually long
+//! sends *hedges*, which are concurrent duplicates (see [`crate::latency`]). Writes are hedged too.
+//! The duplicate that loses may take effect later, as any write may whose attempt has failed.
 //!
 //! An object is written as a list of *frames*, the checksummed parts that [`envelope`] produces.
 //! Each [`Lane`], a class of requests with its own priority, has its own client.
@@ -14,18 +18,21 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::LocalBoxFuture;
+use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use tailwater_shards::object_store::{Lane, ObjectError, ObjectErrorKind, PutMode};
+use tailwater_shards::object_store::{Lane, ObjectError, ObjectErrorKind, ObjectFuture, PutMode};
 use tailwater_shards::{Counter, Instant, count, count_many, now, sleep, timeout};
 
 use crate::error::Condition;
+use crate::latency::{LatencyModel, Operation, RequestClass};
 use crate::names::Names;
 use crate::{RemoteConfig, RemoteError, envelope};
 
 /// The pauses before the retries of a request that found the store unavailable. Longer outages are
 /// left to callers.
 const RETRY_BACKOFFS: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(250)];
+/// The most hedges of one attempt.
+const HEDGES_MAX: usize = 2;
 /// The time without a response after which a request is reported as slow.
 const SLOW_REQUEST: Duration = Duration::from_secs(10);
 /// The least time between two log messages about the same condition.
@@ -44,6 +51,8 @@ pub(crate) struct Client {
     pub(crate) config: RemoteConfig,
     pub(crate) names: Names,
     pub(crate) status: Rc<StoreStatus>,
+    /// The latency of this lane, which includes the wait in its queue.
+    latency: RefCell<LatencyModel>,
 }
 
 /// What a shard's clients of all lanes know about the store.
@@ -71,6 +80,7 @@ impl Client {
                 config: config.clone(),
                 names,
                 status: Rc::clone(&status),
+                latency: RefCell::default(),
             }
         })
     }
@@ -111,59 +121,63 @@ impl Client {
         error
     }
 
-    /// Awaits one attempt of a request. Reports the attempt if it is slow, and abandons it at the
-    /// request timeout.
-    async fn attempt<T>(
-        &self,
-        name: &str,
-        mut response: LocalBoxFuture<'static, Result<T, ObjectError>>,
-    ) -> Result<T, ObjectError> {
-        let timeout_ms = self.config.request_timeout_ms;
-        let watched = async {
-            if let Ok(result) = timeout(SLOW_REQUEST, &mut response).await {
-                return result;
-            }
-            self.status.slow_at.set(Some(now()));
-            if self.count_condition(Counter::RemoteSlowRequests) {
-                tracing::warn!(
-                    url = %self.config.url,
-                    object = name,
-                    waited = ?SLOW_REQUEST,
-                    "remote storage is slow"
-                );
-            }
-            response.await
-        };
-
-        timeout(Duration::from_millis(timeout_ms), watched)
-            .await
-            .unwrap_or_else(|_| {
-                Err(ObjectError {
-                    kind: ObjectErrorKind::Unavailable,
-                    detail: format!("no response in {timeout_ms} ms"),
-                })
-            })
-    }
-
-    /// Sends a request with retries. Counts and logs every failure, except failures of the
-    /// `expected` kind.
+    /// Sends a request with hedges and retries. Counts and logs a slow request, and every failure
+    /// except failures of the `expected` kind.
     async fn request<T>(
         &self,
-        counter: Counter,
+        class: RequestClass,
         name: &str,
         expected: Option<ObjectErrorKind>,
-        send: impl Fn() -> LocalBoxFuture<'static, Result<T, ObjectError>>,
+        send: impl Fn() -> ObjectFuture<T>,
     ) -> Result<T, RemoteError> {
+        let mut response = Box::pin(self.send_with_retries(class, name, expected, &send));
+        if let Ok(result) = timeout(SLOW_REQUEST, &mut response).await {
+            return result;
+        }
+
+        self.status.slow_at.set(Some(now()));
+        if self.count_condition(Counter::RemoteSlowRequests) {
+            tracing::warn!(
+                url = %self.config.url,
+                object = name,
+                waited = ?SLOW_REQUEST,
+                "remote storage is slow"
+            );
+        }
+        response.await
+    }
+
+    /// Makes attempts until one succeeds, fails for good, or was the last.
+    async fn send_with_retries<T>(
+        &self,
+        class: RequestClass,
+        name: &str,
+        expected: Option<ObjectErrorKind>,
+        send: &dyn Fn() -> ObjectFuture<T>,
+    ) -> Result<T, RemoteError> {
+        let timeout_max = Duration::from_millis(self.config.request_timeout_ms);
         let mut backoffs = RETRY_BACKOFFS.iter();
+        let mut expired_timeout = Duration::ZERO;
         loop {
-            count(counter);
-            let error = match Box::pin(self.attempt(name, send())).await {
-                Ok(response) => return Ok(response),
-                Err(error) if Some(error.kind) == expected => {
+            let patience = (self.latency.borrow_mut()).begin_attempt(class, expired_timeout);
+            let limit = patience.timeout.min(timeout_max);
+            let response = self.send_hedged(class, patience.hedge_delay, send);
+
+            let error = match timeout(limit, response).await {
+                Ok(Ok(response)) => return Ok(response),
+                Ok(Err(error)) if Some(error.kind) == expected => {
                     return Err(RemoteError::from_store(name, error));
                 }
-                Err(error) => self.report(RemoteError::from_store(name, error)),
+                Ok(Err(error)) => error,
+                Err(_) => {
+                    expired_timeout = limit;
+                    self.latency.borrow_mut().record_timeout(class, limit);
+                    let detail = format!("no response in {} ms", limit.as_millis());
+                    ObjectError::new(ObjectErrorKind::Unavailable, detail)
+                }
             };
+
+            let error = self.report(RemoteError::from_store(name, error));
             match (&error, backoffs.next()) {
                 (RemoteError::Unavailable { .. }, Some(backoff)) => sleep(*backoff).await,
                 _ => {
@@ -172,6 +186,52 @@ impl Client {
                 }
             }
         }
+    }
+
+    /// Sends a request, and a hedge whenever the doubling `hedge_delay` passes without a response.
+    /// Returns the first response, and drops the other duplicates.
+    async fn send_hedged<T>(
+        &self,
+        class: RequestClass,
+        mut hedge_delay: Duration,
+        send: &dyn Fn() -> ObjectFuture<T>,
+    ) -> Result<T, ObjectError> {
+        let mut in_flight = FuturesUnordered::new();
+        in_flight.push(self.send_timed(class, send()));
+
+        loop {
+            if let Ok(Some(response)) = timeout(hedge_delay, in_flight.next()).await {
+                return response;
+            }
+            if in_flight.len() <= HEDGES_MAX && self.latency.borrow_mut().take_hedge() {
+                count(Counter::RemoteHedgedRequests);
+                in_flight.push(self.send_timed(class, send()));
+            }
+            hedge_delay *= 2;
+        }
+    }
+
+    /// Counts and sends one request, and records its latency. A failure says nothing about the
+    /// latency, because a refused connection fails at once.
+    async fn send_timed<T>(
+        &self,
+        class: RequestClass,
+        request: ObjectFuture<T>,
+    ) -> Result<T, ObjectError> {
+        count(class.counter());
+        let sent = now();
+        let response = request.await;
+
+        let is_answer = response.as_ref().err().is_none_or(|error| {
+            matches!(
+                error.kind,
+                ObjectErrorKind::NotFound | ObjectErrorKind::AlreadyExists
+            )
+        });
+        if is_answer {
+            (self.latency.borrow_mut()).record_response(class, sent.elapsed());
+        }
+        response
     }
 
     /// Returns a range of an object, which is shorter at the object's end, or `None` if the object
@@ -183,10 +243,8 @@ impl Client {
     ) -> Result<Option<Bytes>, RemoteError> {
         let send = || self.config.store.get(name, range.clone());
         let expected = Some(ObjectErrorKind::NotFound);
-        match self
-            .request(Counter::RemoteGetRequests, name, expected, send)
-            .await
-        {
+        let class = RequestClass::new(Operation::Get, range.end.saturating_sub(range.start));
+        match self.request(class, name, expected, send).await {
             Ok(bytes) => {
                 count_many(Counter::RemoteBytesRead, bytes.len() as u64);
                 Ok(Some(bytes))
@@ -205,7 +263,7 @@ impl Client {
     }
 
     /// Writes an object. Returns false if the put is create-only and the object exists, possibly
-    /// from an earlier attempt of this call.
+    /// from an earlier attempt or a hedge of this call.
     pub(crate) async fn put(
         &self,
         name: &str,
@@ -227,10 +285,8 @@ impl Client {
     ) -> Result<bool, RemoteError> {
         let send = || self.config.store.put(name, frames.to_vec(), mode);
         let expected = Some(ObjectErrorKind::AlreadyExists);
-        match self
-            .request(Counter::RemotePutRequests, name, expected, send)
-            .await
-        {
+        let class = RequestClass::new(Operation::Put, total_bytes(frames));
+        match self.request(class, name, expected, send).await {
             Ok(()) => {
                 count_many(Counter::RemoteBytesWritten, total_bytes(frames));
                 Ok(true)
@@ -309,8 +365,8 @@ impl Client {
     pub(crate) async fn delete(&self, name: &str) -> Result<(), RemoteError> {
         self.check_writable()?;
         let send = || self.config.store.delete(name);
-        self.request(Counter::RemoteDeleteRequests, name, None, send)
-            .await
+        let class = RequestClass::new(Operation::Delete, 0);
+        self.request(class, name, None, send).await
     }
 
     /// Deletes objects concurrently, and stops at the first failure.
@@ -335,9 +391,8 @@ impl Client {
             "" => &self.config.url,
             _ => directory,
         };
-        let names = self
-            .request(Counter::RemoteListRequests, name_in_errors, None, send)
-            .await?;
+        let class = RequestClass::new(Operation::List, 0);
+        let names = self.request(class, name_in_errors, None, send).await?;
         let mut parsed: Vec<T> = names.iter().filter_map(|name| name.parse().ok()).collect();
         parsed.sort_unstable();
         Ok(parsed)
@@ -404,9 +459,10 @@ impl Listing<'_> {
                 .store
                 .list(self.directory, self.after.as_deref())
         };
+        let class = RequestClass::new(Operation::List, 0);
         let page = self
             .client
-            .request(Counter::RemoteListRequests, self.directory, None, send)
+            .request(class, self.directory, None, send)
             .await?;
 
         self.is_done = page.next.is_none();

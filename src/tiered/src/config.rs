@@ -47,7 +47,8 @@ pub struct RemoteConfig {
     pub backup_interval_ms: u64,
     /// The interval between sweeps for a partition's orphaned objects.
     pub sweep_interval_ms: u64,
-    /// The time after which one attempt of a request is abandoned.
+    /// The longest timeout of one attempt of a request. The actual timeout follows the observed
+    /// latency, and is usually much shorter.
     pub request_timeout_ms: u64,
     /// The record bytes in one object. Uploads use less if two pieces would not fit in their
     /// memory.

@@ -43,7 +43,7 @@ impl Fences {
         loop {
             let number = self.next_number.get();
             let name = fence_name(id, number);
-            let Some(bytes) = retry(&name, || bucket.get_cluster_object(&name)).await? else {
+            let Some(bytes) = retry(|| bucket.get_cluster_object(&name)).await? else {
                 return Ok(());
             };
 
@@ -80,7 +80,7 @@ pub(super) async fn store(
     };
     let mut conflicts = 0;
     loop {
-        match retry(&directory, put_next).await {
+        match retry(put_next).await {
             // Another leader has used this number. Its put may yet fail, so only a new listing can
             // tell the next number.
             Err(RemoteError::Conflict { .. }) if conflicts < CONFLICTS_MAX => pause().await,

@@ -151,7 +151,7 @@ impl StoredObject {
 
     /// Loads an object's index, or returns `None` if the object does not exist.
     pub(super) async fn load(bucket: &Bucket, name: String) -> Result<Option<Self>, RemoteError> {
-        let Some(head) = retry(&name, || bucket.client().get(&name, 0..HEAD_BYTES)).await? else {
+        let Some(head) = retry(|| bucket.client().get(&name, 0..HEAD_BYTES)).await? else {
             return Ok(None);
         };
         let size = Reader::new(&head).u32().map_or(0, u64::from);
@@ -187,7 +187,7 @@ impl StoredObject {
             return Ok(bytes);
         }
         let name = &self.name;
-        let found = retry(name, || bucket.client().get(name, range.clone())).await?;
+        let found = retry(|| bucket.client().get(name, range.clone())).await?;
         self.downloaded = found.ok_or_else(|| RemoteError::Missing {
             object: name.clone(),
         })?;

@@ -32,14 +32,14 @@ use uuid::Uuid;
 
 use super::fence::Fences;
 use super::object::{ObjectBuilder, Section, object_name};
-use super::{JournalRef, pause, retry};
+use super::{JournalRef, pause};
 use crate::{Bucket, ManifestWriter, RemoteError};
 
 /// The size from which an object is stored without waiting for the interval.
 const FULL_OBJECT_BYTES: usize = 8 << 20;
 /// The most objects that are being stored. Further ones wait, within
 /// [`Journal::pending_bytes_max`].
-const PUTS_MAX: usize = 8;
+pub(super) const PUTS_MAX: usize = 8;
 /// The time after which an object that is not stored makes the journal count as stalled.
 const STALL_TIME: Duration = Duration::from_secs(10);
 
@@ -273,7 +273,7 @@ impl Journal {
         // Overwriting is safe, because every attempt has the same bytes and no other process uses
         // this name.
         let put = || bucket.client().put(&name, &frames, PutMode::Overwrite);
-        until_ok(|| retry(&name, put)).await;
+        until_ok(put).await;
         count(Counter::DisklessJournalPuts);
         count_many(Counter::DisklessJournalBytes, object.bytes as u64);
         if !mutant::is_injected(Mutant::FencesReadBeforePut) {

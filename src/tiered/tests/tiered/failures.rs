@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -70,6 +71,48 @@ fn slow_requests_are_counted_and_time_out() {
             bucket.verify().await,
             Err(RemoteError::Unavailable { .. })
         ));
+    });
+}
+
+#[test]
+fn unanswered_requests_of_every_kind_are_hedged() {
+    run_both(async |store, config| {
+        let bucket = open(config);
+        store.set_faults(ObjectFaults {
+            unanswered_per_1000: 30,
+            ..ObjectFaults::default()
+        });
+
+        let started = now();
+        let mut writer = filled(&bucket, 30).await;
+        writer.commit(start_at(4)).await.unwrap();
+        assert_clean(&bucket).await;
+
+        // No request has had to wait for a timeout.
+        let hedges = counter(Counter::RemoteHedgedRequests);
+        assert!(hedges > 10, "{hedges}");
+        assert_eq!(counter(Counter::RemoteErrorsUnavailable), 0);
+        assert!(started.elapsed() < Duration::from_secs(20));
+    });
+}
+
+#[test]
+fn timeouts_follow_the_latency_down_and_up() {
+    run(async |store| {
+        let bucket = open(config(&store));
+        assert_eq!(bucket.load_manifest(TP).await, Ok(None));
+
+        // Three attempts fail after 5, 10 and 20 s, long before the configured two minutes.
+        set_latency_ms(&store, 50_000);
+        let started = now();
+        bucket.load_manifest(TP).await.unwrap_err();
+        assert_eq!(started.elapsed().as_secs(), 35);
+
+        // The next request waits long enough, and later ones need no second attempt.
+        assert_eq!(bucket.load_manifest(TP).await, Ok(None));
+        let timeouts = counter(Counter::RemoteErrorsUnavailable);
+        assert_eq!(bucket.load_manifest(TP).await, Ok(None));
+        assert_eq!(counter(Counter::RemoteErrorsUnavailable), timeouts);
     });
 }
 

@@ -32,6 +32,8 @@ const LATENCY: Range<Duration> = Duration::from_micros(100)..Duration::from_mill
 pub enum BucketFault {
     /// Each request takes up to this long.
     Slow(Duration),
+    /// A few requests take this much longer than the others, and a few never get a response.
+    Stragglers(Duration),
     /// All requests fail.
     Down,
     /// Puts are rejected.
@@ -48,11 +50,12 @@ impl BucketFault {
     /// interval, which is as long as the prefix of a deleted topic is watched.
     pub(crate) fn choose(rng: &mut Rng, task_interval_ms: u64) -> Self {
         let delay = Duration::from_millis(task_interval_ms * rng.pick(&[1, 4, 16]));
-        match rng.below(9) {
+        match rng.below(12) {
             0 => Self::Down,
             1 => Self::Full,
             2 => Self::Denied,
             3..5 => Self::Slow(delay),
+            5..8 => Self::Stragglers(delay),
             _ => Self::Flaky(delay),
         }
     }
@@ -118,6 +121,11 @@ impl SimBucket {
         let mut faults = ObjectFaults::default();
         match fault {
             BucketFault::Slow(most) => return self.store.set_latency(most / 4..most),
+            BucketFault::Stragglers(delay) => {
+                faults.stragglers_per_1000 = 50;
+                faults.straggler_delay = delay;
+                faults.unanswered_per_1000 = 10;
+            }
             BucketFault::Down => faults.fail_all = Some(ObjectErrorKind::Unavailable),
             BucketFault::Full => faults.fail_puts = Some(ObjectErrorKind::Full),
             BucketFault::Denied => faults.fail_all = Some(ObjectErrorKind::Denied),
