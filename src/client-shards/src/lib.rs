@@ -102,4 +102,8 @@ impl Stream for ShardStream {
     async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
         spawn_blocking(work).await
     }
+
+    async fn offload_io<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+        tailwater_shards::spawn_blocking_io(work).await
+    }
 }

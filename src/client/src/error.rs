@@ -77,6 +77,14 @@ pub enum Error {
         /// The mechanisms that the listener offers.
         mechanisms: Vec<String>,
     },
+    /// The credentials for SASL could not be obtained.
+    #[error("cannot authenticate to {addr}: {reason}")]
+    SaslCredentials {
+        /// The broker's address.
+        addr: Address,
+        /// What is missing, or how the source of the credentials failed.
+        reason: String,
+    },
     /// The connection was lost.
     #[error("connection to {addr} was lost: {reason}")]
     Broken {
@@ -422,6 +430,7 @@ impl Error {
             Error::Unreachable { .. }
             | Error::NotKafka { .. }
             | Error::SaslRequired { .. }
+            | Error::SaslCredentials { .. }
             | Error::TlsHandshake { .. }
             | Error::Unsupported { .. }
             | Error::Malformed { .. }

@@ -71,6 +71,7 @@ mod links;
 mod lookup;
 mod member;
 mod membership;
+pub mod msk_iam;
 mod on_tokio;
 mod partitioner;
 mod permissions;

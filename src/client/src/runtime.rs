@@ -79,4 +79,11 @@ pub trait Stream {
     ) -> impl Future<Output = T> {
         async { work() }
     }
+
+    /// Like [`Self::offload`], for work that waits for a file, a program or a server.
+    fn offload_io<T: Send + 'static>(
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> impl Future<Output = T> {
+        Self::offload(work)
+    }
 }

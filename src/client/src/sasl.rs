@@ -12,6 +12,7 @@ use tailwater_security::{ClientExchange, SaltedPassword, Scram, client_first_bea
 use tailwater_wire::token_owner::token_owner;
 
 use crate::client::text;
+use crate::msk_iam::{self, MskIam};
 use crate::{Connection, Error, Stream};
 
 const UNSUPPORTED_SASL_MECHANISM: i16 = 33;
@@ -50,6 +51,8 @@ pub enum SaslCredentials {
     },
     /// OAUTHBEARER, with a token from an identity provider.
     OAuthBearer(Secret),
+    /// Amazon MSK's `AWS_MSK_IAM`, which signs with AWS credentials.
+    MskIam(MskIam),
 }
 
 impl SaslCredentials {
@@ -58,6 +61,7 @@ impl SaslCredentials {
             Self::Scram { mechanism, .. } | Self::SaltedScram { mechanism, .. } => mechanism.name(),
             Self::Plain { .. } => "PLAIN",
             Self::OAuthBearer(_) => "OAUTHBEARER",
+            Self::MskIam(_) => msk_iam::MECHANISM,
         }
     }
 }
@@ -122,6 +126,16 @@ impl<S: Stream> Connection<S> {
                 // The server sent an error challenge. It expects a single 0x01 byte and then fails
                 // the authentication.
                 Ok(self.sasl_authenticate(vec![1]).await?.lifetime)
+            }
+            SaslCredentials::MskIam(iam) => {
+                let iam = iam.clone();
+                let host = self.addr().host.clone();
+                let message = S::offload_io(move || iam.message(&host)).await;
+                let message = message.map_err(|reason| Error::SaslCredentials {
+                    addr: self.addr().clone(),
+                    reason: reason.to_string(),
+                })?;
+                Ok(self.sasl_authenticate(message).await?.lifetime)
             }
             SaslCredentials::Scram {
                 mechanism,

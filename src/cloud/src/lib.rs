@@ -24,5 +24,5 @@ mod provider;
 mod store;
 
 pub use error::{OpenError, VariableError, classify_lookup, describe};
-pub use provider::aws_credentials;
+pub use provider::{AwsCredentialChain, aws_credentials};
 pub use store::{CloudStore, OpenedBucket, open_bucket};

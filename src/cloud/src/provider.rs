@@ -9,9 +9,10 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredentialProvider};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential, AwsCredentialProvider};
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::list::PaginatedListStore;
@@ -24,6 +25,9 @@ use crate::{OpenError, aws_profile};
 
 /// The limit on one HTTP request, including its body. Callers normally give up earlier.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The limit on getting credentials with [`AwsCredentialChain::current`].
+const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often the client of a service, which is a program beside the broker, retries a failed
 /// request. The broker's own client never retries.
@@ -125,6 +129,42 @@ pub fn aws_credentials(
     let client: Box<dyn Any> = build_client("s3", "unused", variables, SERVICE_RETRIES_MAX)?;
     let client: &AmazonS3 = client.downcast_ref().expect("the scheme is s3");
     Ok(client.credentials().clone())
+}
+
+/// The provider of [`aws_credentials`], for callers without a tokio runtime.
+pub struct AwsCredentialChain(AwsCredentialProvider);
+
+impl AwsCredentialChain {
+    /// Creates the provider, without a request.
+    ///
+    /// # Errors
+    /// Fails like [`aws_credentials`].
+    pub fn new(
+        variables: impl IntoIterator<Item = (OsString, OsString)>,
+    ) -> Result<Self, OpenError> {
+        aws_credentials(variables).map(Self)
+    }
+
+    /// Returns the current credentials. Blocks while temporary ones are requested or renewed.
+    ///
+    /// # Errors
+    /// Fails if the machine has no role, or its provider does not respond within ten seconds.
+    pub fn current(&self) -> std::io::Result<Arc<AwsCredential>> {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let request =
+            async { tokio::time::timeout(CREDENTIALS_TIMEOUT, self.0.get_credential()).await };
+        let response = runtime.block_on(request)?;
+        response.map_err(|error| std::io::Error::other(crate::describe(&error)))
+    }
+}
+
+/// Prints nothing of the provider, which holds credentials.
+impl std::fmt::Debug for AwsCredentialChain {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("AwsCredentialChain").finish_non_exhaustive()
+    }
 }
 
 /// Returns the variables that start with `prefix` and are options of the provider.

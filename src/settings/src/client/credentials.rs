@@ -6,20 +6,24 @@
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
+use tailwater_client::msk_iam::{self, MskIam};
 use tailwater_client::security::Scram;
 use tailwater_client::security::tls::{ClientTls, Keystore, Secret};
 use tailwater_client::{Config, SaslCredentials};
 use tailwater_security::Protocol;
 use tailwater_terminal::{Usage, notice};
 
-use crate::jaas;
+use super::aws_credentials::ReferencedCredentials;
+use crate::jaas::{self, LoginModule};
 
 /// Settings that hold a secret.
 const SECRETS: &[&str] = &[
     "sasl.password",
     "sasl.oauthbearer.token",
+    "sasl.aws.credentials",
     "sasl.jaas.config",
     "ssl.keystore.password",
     "ssl.truststore.password",
@@ -118,6 +122,8 @@ impl Credentials {
             | "sasl.password"
             | "sasl.jaas.config"
             | "sasl.oauthbearer.token"
+            | "sasl.aws.credentials"
+            | "sasl.aws.region"
             | "ssl.truststore.location"
             | "ssl.truststore.password"
             | "ssl.keystore.location"
@@ -133,8 +139,11 @@ impl Credentials {
             | "ssl.crl.location"
             | "enable.ssl.certificate.verification" => key,
             // Ignored: the store type is detected from the file, and only Java needs the handler
-            // class.
-            "ssl.truststore.type" | "ssl.keystore.type" | "sasl.login.callback.handler.class" => {
+            // classes.
+            "ssl.truststore.type"
+            | "ssl.keystore.type"
+            | "sasl.login.callback.handler.class"
+            | "sasl.client.callback.handler.class" => {
                 return true;
             }
             _ => return false,
@@ -290,6 +299,10 @@ impl Credentials {
             ));
         }
 
+        if mechanism == msk_iam::MECHANISM {
+            return self.msk_iam(jaas.as_ref());
+        }
+
         let user = self.text("sasl.username").map(str::to_owned);
         let user = user.or_else(|| option("username"));
         let password = self.secret("sasl.password")?;
@@ -303,7 +316,7 @@ impl Credentials {
         let Some(mechanism) = Scram::from_name(mechanism) else {
             let text = format!(
                 "unsupported sasl.mechanism {mechanism}: expected SCRAM-SHA-256, SCRAM-SHA-512, \
-                 PLAIN or OAUTHBEARER"
+                 PLAIN, OAUTHBEARER or AWS_MSK_IAM"
             );
             return Err(Usage(text).into());
         };
@@ -313,6 +326,28 @@ impl Credentials {
             password,
             by_token: option("tokenauth").is_some_and(|value| value.eq_ignore_ascii_case("true")),
         })
+    }
+
+    /// Returns the settings of Amazon MSK's IAM authentication.
+    fn msk_iam(&self, jaas: Option<&LoginModule>) -> anyhow::Result<SaslCredentials> {
+        // The options of AWS's Java library select another identity, so they must not be ignored.
+        let mut options = jaas.iter().flat_map(|jaas| jaas.options.keys());
+        if let Some(name) = options.find(|name| *name == "awsProfileName" || *name == "awsRoleArn")
+        {
+            bail!(Usage(format!(
+                "sasl.jaas.config: {name} is not supported; remove it, and set \
+                 sasl.aws.credentials=command:aws configure export-credentials --profile NAME"
+            )));
+        }
+
+        let mut iam = MskIam {
+            region: self.non_empty("sasl.aws.region").map(str::to_owned),
+            source: None,
+        };
+        if let Some(reference) = self.non_empty("sasl.aws.credentials") {
+            iam.source = Some(Arc::new(ReferencedCredentials::new(reference)));
+        }
+        Ok(SaslCredentials::MskIam(iam))
     }
 }
 

@@ -1,6 +1,7 @@
 //! The settings with which a command or a service connects to a cluster: flags, properties files
 //! and profiles.
 
+mod aws_credentials;
 mod client_file;
 pub mod credentials;
 pub mod profiles;

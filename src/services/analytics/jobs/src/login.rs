@@ -61,7 +61,9 @@ pub(crate) fn user_of(
     };
 
     Ok(match from_secret(runtime, secret)? {
-        SaslCredentials::Scram { by_token: true, .. } | SaslCredentials::OAuthBearer(_) => None,
+        SaslCredentials::Scram { by_token: true, .. }
+        | SaslCredentials::OAuthBearer(_)
+        | SaslCredentials::MskIam(_) => None,
         SaslCredentials::Scram { user, .. }
         | SaslCredentials::SaltedScram { user, .. }
         | SaslCredentials::Plain { user, .. } => Some(user),

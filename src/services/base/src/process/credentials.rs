@@ -36,7 +36,7 @@ impl From<SaslCredentials> for WorkerCredentials {
             },
             SaslCredentials::Plain { user, password } => Self::Plain(user, password.0),
             SaslCredentials::OAuthBearer(token) => Self::Bearer(token.0),
-            SaslCredentials::SaltedScram { .. } => {
+            SaslCredentials::SaltedScram { .. } | SaslCredentials::MskIam(_) => {
                 unreachable!("callers log in with a password or a token")
             }
         }
