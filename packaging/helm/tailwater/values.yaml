@@ -4,6 +4,7 @@
 # A release cannot change between standalone and cluster. Decommission brokers before you lower this.
 replicas: 3
 # How many of a cluster's first pods elect the controller: 3, or 5 to survive two failures. Fixed at installation.
+# Topics survive two failures only with a replication factor of at least 4: see docs/cluster.md.
 voters: 3
 
 image:
