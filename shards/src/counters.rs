@@ -209,6 +209,8 @@ counters! {
     RemoteBytesWritten => "remote_bytes_written",
     /// Bytes read from remote storage.
     RemoteBytesRead => "remote_bytes_read",
+    /// Duplicates of remote storage requests that took unusually long.
+    RemoteHedgedRequests => "remote_hedged_requests",
     /// Remote storage requests that took more than 10 seconds.
     RemoteSlowRequests => "remote_slow_requests",
     /// Remote storage requests that timed out, or failed with a network or server error.
@@ -241,6 +243,10 @@ counters! {
     DisklessTakeovers => "diskless_takeovers",
     /// Failed attempts to take over a diskless partition.
     DisklessTakeoverErrors => "diskless_takeover_errors",
+    /// Bytes of diskless partitions that bucket replicas copied from other brokers' journals.
+    DisklessBucketReplicaBytes => "diskless_bucket_replica_bytes",
+    /// Failed attempts to load a bucket replica.
+    DisklessBucketReplicaErrors => "diskless_bucket_replica_errors",
     /// Batches for diskless topics that were rejected because the bucket is down or too slow.
     DisklessRejections => "diskless_rejections",
 }

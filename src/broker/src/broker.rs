@@ -20,6 +20,7 @@ use crate::produce::{PartitionBatch, Produce, ProduceParams};
 use crate::producer_ids::ProducerIds;
 use crate::remote::RemoteStorage;
 use crate::remote::backup::format::BackupContents;
+use crate::remote::bucket_replica::BucketReplicas;
 use crate::remote::journal_views::JournalViews;
 use crate::replica_manager::ReplicaManager;
 use crate::response_memory::{ResponseMemory, ResponseReservation};
@@ -248,6 +249,8 @@ pub(crate) struct BrokerShard {
     /// How far a read-only broker, which serves another cluster's bucket, has read each diskless
     /// partition.
     pub(crate) journal_views: RefCell<JournalViews>,
+    /// The copies of other brokers' diskless partitions, for the consumers in this rack.
+    pub(crate) bucket_replicas: Box<BucketReplicas>,
     /// Present if the broker has a bucket.
     pub(crate) remote: Option<RemoteStorage>,
     /// Wakes background tasks when the shutdown begins.
@@ -316,6 +319,7 @@ impl Broker {
             control_plane: OnceCell::new(),
             backup: RefCell::default(),
             journal_views: RefCell::default(),
+            bucket_replicas: Box::default(),
             remote: config.remote.clone().map(RemoteStorage::new),
             stopping: Notify::new(),
             is_stopping: Cell::new(false),
@@ -568,6 +572,7 @@ impl Broker {
 
         self.inner.shares.stop();
         self.inner.replica_manager.stop();
+        self.inner.bucket_replicas.stop();
         coordinator::stop::<GroupCoordinatorShard>(&self.inner);
         coordinator::stop::<TransactionCoordinatorShard>(&self.inner);
 
@@ -652,6 +657,9 @@ impl BrokerShard {
         let partitions = self.partitions.borrow();
         for partition in tps.iter().filter_map(|tp| partitions.find(*tp).ok()) {
             partition.unwatch(watch_set);
+        }
+        for replica in tps.iter().filter_map(|tp| self.bucket_replicas.get(*tp)) {
+            replica.partition.unwatch(watch_set);
         }
     }
 }

@@ -109,7 +109,8 @@ impl Topic {
 }
 
 impl Partition {
-    fn of(partition: MetadataResponsePartition) -> Self {
+    fn of(mut partition: MetadataResponsePartition) -> Self {
+        tailwater_wire::bucket_readers::remove(&mut partition);
         let ids =
             |ids: Vec<kafka_protocol::messages::BrokerId>| ids.iter().map(|id| id.0).collect();
         Self {

@@ -32,7 +32,7 @@ use crate::{PeerConnection, PeerError, StorageSettings};
 
 /// The format version of every payload. A node identifies each peer before it sends anything else,
 /// so this check also keeps incompatible nodes from replicating.
-const FORMAT_VERSION: u8 = 5;
+const FORMAT_VERSION: u8 = 6;
 /// The versions that the development builds before 0.1.0 sent.
 const PRERELEASE_VERSIONS: [u8; 4] = [1, 2, 3, 4];
 /// The bytes before the header: the format version, and the header's length as a little-endian

@@ -52,6 +52,10 @@ pub const LEADER_EPOCH_GAP: i32 = 10_000;
 /// The amount by which a recovery raises producer IDs, for the same reason as [`LEADER_EPOCH_GAP`].
 pub const PRODUCER_ID_GAP: i64 = 10 * crate::PRODUCER_IDS_PER_GENERATION;
 
+// The bits in the last byte of an encoded `BrokerRegistration`.
+const SHUTTING_DOWN_FLAG: u8 = 1;
+const UNFIT_BUCKET_READER_FLAG: u8 = 2;
+
 /// Returns the lowest and highest level of each feature that a node with these settings supports,
 /// by name (KIP-584). The consumer group protocol (KIP-848) and implicit partition registration in
 /// transactions (KIP-890) cannot be disabled.
@@ -154,6 +158,9 @@ pub struct BrokerRegistration {
     pub is_fenced: bool,
     /// Whether the broker has begun a controlled shutdown.
     pub is_shutting_down: bool,
+    /// Whether the broker cannot keep [bucket replicas](crate::BucketReaders), because it cannot
+    /// reach the bucket or its disk is full or stalled.
+    pub is_unfit_bucket_reader: bool,
 }
 
 impl BrokerRegistration {
@@ -345,7 +352,8 @@ impl BrokerRegistration {
 
         out.i64(self.epoch);
         out.u8(self.is_fenced.into());
-        out.u8(self.is_shutting_down.into());
+        out.u8(u8::from(self.is_shutting_down) * SHUTTING_DOWN_FLAG
+            + u8::from(self.is_unfit_bucket_reader) * UNFIT_BUCKET_READER_FLAG);
     }
 
     /// Decodes a registration. Without `has_log_shards`, it is in the format of the builds in which
@@ -374,11 +382,15 @@ impl BrokerRegistration {
             identity.shards
         };
 
+        let epoch = from.i64()?;
+        let is_fenced = from.u8()? != 0;
+        let flags = from.u8()?;
         Ok(Self {
             identity: Arc::new(identity),
-            epoch: from.i64()?,
-            is_fenced: from.u8()? != 0,
-            is_shutting_down: from.u8()? != 0,
+            epoch,
+            is_fenced,
+            is_shutting_down: flags & SHUTTING_DOWN_FLAG != 0,
+            is_unfit_bucket_reader: flags & UNFIT_BUCKET_READER_FLAG != 0,
         })
     }
 }

@@ -50,6 +50,7 @@
 //! ```
 
 pub mod balancer;
+mod bucket_readers;
 mod cluster;
 pub mod cluster_request;
 pub mod config;
@@ -77,6 +78,7 @@ mod topic_admin;
 mod topic_name;
 mod topic_ref;
 
+pub use bucket_readers::BucketReaders;
 pub use cluster::{
     BrokerIdentity, BrokerRegistration, ClusterImage, Endpoint, KAFKA_METADATA_VERSION,
     METADATA_FORMAT_FEATURE, SHARE_FEATURE, STREAMS_FEATURE, supported_features,

@@ -553,7 +553,7 @@ impl Partition {
     pub(crate) fn replica(&self) -> Option<RefMut<'_, Replica>> {
         let role = RefMut::filter_map(self.role.borrow_mut(), |role| match role {
             RoleState::Replica(replica) => Some(&mut **replica),
-            RoleState::SoleLeader | RoleState::BucketCopy => None,
+            RoleState::SoleLeader | RoleState::BucketCopy { .. } => None,
         });
         role.ok()
     }
@@ -631,6 +631,19 @@ impl Partition {
         self.watchers.borrow_mut().remove(fetch_id);
     }
 
+    /// Returns whether any consumer's fetch or fetch session watches the partition.
+    pub fn has_watchers(&self) -> bool {
+        self.watchers.borrow().live_fetch_ids().next().is_some()
+    }
+
+    /// Returns whether the consumer's fetch that `fetch_id` identifies watches the partition.
+    pub fn is_watched_by(&self, fetch_id: u64) -> bool {
+        self.watchers
+            .borrow()
+            .live_fetch_ids()
+            .any(|id| id == fetch_id)
+    }
+
     /// Returns the cell from which another shard can read the partition's offsets and newest
     /// batches. Its contents are first published at the partition's next change.
     pub fn tail_snapshot(&self) -> Arc<TailSnapshotCell> {
@@ -693,10 +706,20 @@ impl Partition {
         if let Some(diskless) = &self.diskless {
             end = diskless.advance(end);
         }
-        match self.replica() {
-            Some(mut replica) => replica.advance(self, end),
-            None => end,
+        match &mut *self.role.borrow_mut() {
+            RoleState::SoleLeader => end,
+            RoleState::BucketCopy { committed_end } => end.min(*committed_end),
+            RoleState::Replica(replica) => replica.advance(self, end),
         }
+    }
+
+    /// Lets the high watermark of a [bucket copy](Role::BucketCopy) advance up to `end`, and no
+    /// further. Has no effect in other roles.
+    pub fn limit_high_watermark(&self, end: i64) {
+        if let RoleState::BucketCopy { committed_end } = &mut *self.role.borrow_mut() {
+            *committed_end = end;
+        }
+        self.advance();
     }
 
     /// Recomputes the high watermark and last stable offset, and signals watchers of any change.
@@ -755,7 +778,8 @@ impl Partition {
         bytes
     }
 
-    pub(crate) fn wake_consumers(&self) {
+    /// Makes the consumers' fetches look at the partition again.
+    pub fn wake_consumers(&self) {
         self.watchers.borrow().wake_consumers();
     }
 

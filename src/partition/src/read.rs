@@ -90,6 +90,16 @@ pub struct PartitionOffsets {
     pub acknowledged_end: i64,
 }
 
+impl PartitionOffsets {
+    /// The offsets of a response that reports none.
+    pub const UNKNOWN: Self = Self {
+        log_start: -1,
+        last_stable_offset: -1,
+        high_watermark: -1,
+        acknowledged_end: -1,
+    };
+}
+
 impl Partition {
     /// Returns the offsets that a fetch reports or waits for.
     #[inline]

@@ -315,7 +315,8 @@ impl ReplicaContext {
         }
     }
 
-    pub(crate) fn has_controller(&self) -> bool {
+    /// Returns whether this node is in contact with the active controller.
+    pub fn has_controller(&self) -> bool {
         self.reachable_peers.borrow().is_none()
     }
 

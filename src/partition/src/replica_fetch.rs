@@ -180,8 +180,13 @@ impl Partition {
     }
 
     /// Chooses the follower from which a consumer at `offset` should read (KIP-392). Among the
-    /// `candidates` that are in sync and have `offset`, it is the one with the longest log.
+    /// `candidates` that are in sync and have `offset`, it is the one with the longest log. The
+    /// candidate for a diskless partition reads the bucket, and so has every offset.
     pub fn preferred_read_replica(&self, candidates: &[i32], offset: i64) -> Option<i32> {
+        if self.is_diskless() {
+            return candidates.first().copied();
+        }
+
         let followers = self.followers().into_iter().filter(|follower| {
             follower.is_in_sync
                 && candidates.contains(&follower.broker_id)

@@ -26,9 +26,9 @@ const FOLLOWER_MOVE_TIME: Duration = Duration::from_secs(1);
 pub enum Role {
     /// Leads a partition of a standalone broker. The local log alone decides what is committed.
     SoleLeader,
-    /// A copy of a partition in a bucket, on a read-only broker or during a restore. Its records
-    /// are already committed, so the local log alone decides what is visible. It accepts no produce
-    /// requests.
+    /// A copy of a partition in a bucket: on a read-only broker, during a restore, or for the
+    /// consumers of another rack. Whatever the local log has is visible, unless the owner
+    /// [limits](Partition::limit_high_watermark) that. It accepts no produce requests.
     BucketCopy,
     /// A replica in a cluster, even if it is the only one, because a reassignment can add others at
     /// any time. It leads or follows as [`Partition::apply_state`] directs, and does neither
@@ -50,7 +50,10 @@ impl Role {
 /// A [`Role`] with the state that it needs.
 pub(crate) enum RoleState {
     SoleLeader,
-    BucketCopy,
+    BucketCopy {
+        /// The limit on the high watermark.
+        committed_end: i64,
+    },
     /// Boxed to keep the partitions of a standalone broker small.
     Replica(Box<Replica>),
 }
@@ -59,7 +62,9 @@ impl RoleState {
     pub(crate) fn new(role: Role) -> Self {
         match role {
             Role::SoleLeader => Self::SoleLeader,
-            Role::BucketCopy => Self::BucketCopy,
+            Role::BucketCopy => Self::BucketCopy {
+                committed_end: i64::MAX,
+            },
             Role::Replica(context) => Self::Replica(Box::new(Replica::new(context))),
         }
     }
@@ -68,7 +73,7 @@ impl RoleState {
     pub(crate) fn is_leader(&self) -> bool {
         match self {
             Self::SoleLeader => true,
-            Self::BucketCopy => false,
+            Self::BucketCopy { .. } => false,
             Self::Replica(replica) => replica.isr.is_some(),
         }
     }

@@ -93,6 +93,15 @@ impl Watchers {
         }
     }
 
+    /// Returns the IDs of the consumers' fetches that have not finished.
+    pub(crate) fn live_fetch_ids(&self) -> impl Iterator<Item = u64> {
+        let live = self
+            .watchers
+            .iter()
+            .filter(|watcher| !watcher.marker.is_dead());
+        live.map(|watcher| watcher.fetch_id)
+    }
+
     /// Tells the followers' fetches which offsets have changed. A new high watermark usually does
     /// not wake them: it is sent with the next response, so that a produce request costs each
     /// follower one fetch instead of two.

@@ -15,7 +15,7 @@
 //! | Modules | Purpose |
 //! |---|---|
 //! | `names`, `envelope`, `manifest`, `index` | Object names and formats |
-//! | `client`, `keys`, `bucket` | Requests with retries, topic keys, and loading and storing single objects |
+//! | `client`, `latency`, `keys`, `bucket` | Requests with hedges and retries, topic keys, and loading and storing single objects |
 //! | `writer`, `upload`, `sweep` | A leader's writes |
 //! | `journal` | The newest batches of diskless partitions |
 //! | `read` | Cached reads for fetches and ListOffsets |
@@ -75,6 +75,7 @@ mod error;
 mod index;
 mod journal;
 mod keys;
+mod latency;
 mod manifest;
 mod names;
 mod read;
@@ -90,7 +91,9 @@ pub use config::RemoteConfig;
 pub use envelope::CHUNK_BYTES;
 pub use error::RemoteError;
 pub use index::{IndexEntry, SegmentIndex};
-pub use journal::{Journal, JournalAccess, JournalCache, JournalReader, JournalRef, JournalStream};
+pub use journal::{
+    Journal, JournalAccess, JournalCache, JournalReader, JournalRef, JournalStream, JournalWindow,
+};
 pub use manifest::{Manifest, ManifestKind, PageRef, RemoteSegment};
 pub use names::ObjectId;
 pub use read::{ReadLimits, RemoteLog, RemoteLogOwner, RemoteLogState, RemoteRead, RemoteReader};

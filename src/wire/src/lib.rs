@@ -21,6 +21,7 @@
 
 pub mod api;
 pub mod api_versions;
+pub mod bucket_readers;
 pub mod cluster_rpc;
 pub mod credential_check;
 pub mod delete_groups;

@@ -43,7 +43,7 @@ func member(bootstrap, topic, group, protocol, name, session string, instance ..
 		kgo.ConsumerGroup(group), kgo.ConsumeTopics(topic), kgo.Balancers(balancer),
 		kgo.SessionTimeout(time.Duration(timeout) * time.Millisecond), kgo.HeartbeatInterval(500 * time.Millisecond),
 		kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()), kgo.DisableAutoCommit(), kgo.BlockRebalanceOnPoll(),
-		kgo.FetchMaxWait(100 * time.Millisecond),
+		kgo.FetchMaxWait(100 * time.Millisecond), kgo.Rack(os.Getenv("CLIENT_RACK")),
 		kgo.OnPartitionsAssigned(reporter("+")), kgo.OnPartitionsRevoked(reporter("-")), kgo.OnPartitionsLost(reporter("-")),
 	}
 	if len(instance) > 0 {

@@ -89,6 +89,7 @@ public final class Member {
             String assignor = args[3].equals("cooperative") ? "CooperativeStickyAssignor" : "RangeAssignor";
             config.put("partition.assignment.strategy", "org.apache.kafka.clients.consumer." + assignor);
         }
+        config.put("client.rack", System.getenv().getOrDefault("CLIENT_RACK", ""));
         if (args.length > 6) {
             config.put("group.instance.id", args[6]);
         }

@@ -40,6 +40,7 @@ def config():
         "enable.auto.commit": False,
         "reconnect.backoff.max.ms": 500,
         "fetch.wait.max.ms": 100,
+        "client.rack": os.environ.get("CLIENT_RACK", ""),
     }
     if PROTOCOL == "consumer":
         settings["group.protocol"] = "consumer"

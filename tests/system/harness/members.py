@@ -1,5 +1,5 @@
 """Command lines for each client's group member. The arguments are: BOOTSTRAP TOPIC GROUP PROTOCOL NAME SESSION_MS
-[INSTANCE].
+[INSTANCE]. The members in Java, confluent-kafka and franz-go take their rack from $CLIENT_RACK.
 """
 
 import re

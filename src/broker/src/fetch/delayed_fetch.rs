@@ -373,7 +373,7 @@ pub(super) fn build_response(
         let changed = outcome.high_watermark != slot.sent_high_watermark
             || outcome.log_start_offset != slot.sent_log_start;
         let is_error = outcome.is_rejected();
-        if outcome.error.is_some() {
+        if is_error {
             // Register the watch again in the next read. The replica may be missing, and a replica
             // that is opened later has no watch.
             slot.watched_epoch = None;

@@ -176,6 +176,7 @@ impl BrokerShard {
     fn can_move(&self, tp: TopicPartition) -> bool {
         !self.is_stopping()
             && !self.replica_manager.is_being_replaced(tp)
+            && self.bucket_replicas.get(tp).is_none()
             && !self.shares.is_stalled(tp, DRAIN_TIMEOUT)
             && self.replica(tp).is_none_or(|replica| replica.can_move())
     }

@@ -8,6 +8,7 @@
 //!   diskless partitions. It also loads such a partition from the bucket for a new leader.
 //! - `journal_sweep` deletes old journal objects, and `journal_marks` records in the metadata what
 //!   the journal has committed.
+//! - `bucket_replica` copies other brokers' diskless partitions for the consumers in this rack.
 //! - `access_probe` finds out whether an outage of the bucket affects this node.
 //! - `backup` copies the cluster metadata to the bucket, and `snapshot` the compacted partitions.
 //! - `startup_check` compares a standalone broker's logs with the bucket before anything is written
@@ -25,6 +26,7 @@
 
 mod access_probe;
 pub(crate) mod backup;
+pub(crate) mod bucket_replica;
 mod claim;
 mod compaction_hold;
 mod diskless;

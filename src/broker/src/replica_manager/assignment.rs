@@ -194,6 +194,7 @@ impl BrokerShard {
             self.router.remove_topic(*id);
         }
         self.update_coordinators(&update.deleted_topics);
+        self.apply_marks_to_bucket_replicas(&update.marked_partitions);
 
         // Update the remaining replicas, yielding between chunks.
         let mut work = YieldBudget::default();
@@ -303,7 +304,7 @@ impl BrokerShard {
     }
 
     /// Makes the given replicas match the current image. The caller then updates the coordinators.
-    pub(super) fn reconcile_all(self: &Rc<Self>, tps: impl IntoIterator<Item = TopicPartition>) {
+    pub(crate) fn reconcile_all(self: &Rc<Self>, tps: impl IntoIterator<Item = TopicPartition>) {
         let image = self.image();
         let manager = &self.replica_manager;
         let mut configs = LogConfigs::default();
@@ -316,6 +317,15 @@ impl BrokerShard {
             .is_some_and(|cluster| cluster.quorum_id() != cluster.id());
 
         for tp in tps {
+            // A bucket replica is only a cache, so drop it on any change. If the partition is now
+            // assigned to this broker, its replica is opened after the drop.
+            if let Some(partition) = self.bucket_replicas.close(tp) {
+                manager.dropping.borrow_mut().insert(tp);
+                closed.push(partition);
+                dropped.push(tp);
+                continue;
+            }
+
             // Keep an assigned replica, unless it must be replaced by an empty one.
             if let Some((topic, state)) = self.assignment(&image, tp)
                 && !self.is_replaceable(tp)
@@ -378,7 +388,8 @@ impl BrokerShard {
 
         // The partition may have moved to another shard while the caller was waiting.
         let is_owned = self.owner(tp) == self.shard && !self.handoff.has_released(tp);
-        if !is_owned || self.is_stopping() || manager.is_being_replaced(tp) {
+        let has_other_log = manager.is_being_replaced(tp) || self.bucket_replicas.get(tp).is_some();
+        if !is_owned || self.is_stopping() || has_other_log {
             return None;
         }
 

@@ -17,6 +17,8 @@ pub(super) struct MetadataUpdate {
     /// The partitions that are new or have a new state, or `None` if any partition may have
     /// changed.
     pub(super) partitions: Option<Vec<TopicPartition>>,
+    /// The diskless partitions that have a new journal mark. If `partitions` is `None`, any may.
+    pub(super) marked_partitions: Vec<TopicPartition>,
     pub(super) deleted_topics: Vec<Uuid>,
     /// The topics whose configuration, placement or origin (a mirror topic's source) has changed,
     /// or `None` if any topic may have changed.
@@ -41,12 +43,14 @@ impl MetadataUpdate {
                 deleted_topics: ids.filter(|id| image.topic_by_id(*id).is_none()).collect(),
                 image,
                 partitions: None,
+                marked_partitions: Vec::new(),
                 reconfigured_topics: None,
                 affects_all_leaders: true,
             };
         };
 
         let mut partitions = Vec::new();
+        let mut marked_partitions = Vec::new();
         let mut deleted_topics = Vec::new();
         let mut reconfigured = BTreeSet::new();
         let mut have_brokers_changed = false;
@@ -65,6 +69,10 @@ impl MetadataUpdate {
                     let indexes = states.into_iter().map(|(index, _)| index);
                     partitions.extend(indexes.map(|index| TopicPartition::new(id, index)));
                 }
+                MetadataRecord::SetJournalMarks { id, marks } => {
+                    let indexes = marks.into_iter().map(|(index, _)| index);
+                    marked_partitions.extend(indexes.map(|index| TopicPartition::new(id, index)));
+                }
                 MetadataRecord::DeleteTopic { id } => deleted_topics.push(id),
                 MetadataRecord::SetTopicOverrides { id, .. }
                 | MetadataRecord::SetPlacement { id, .. } => {
@@ -77,7 +85,6 @@ impl MetadataUpdate {
                 MetadataRecord::SetBrokerValues { .. }
                 | MetadataRecord::SetBrokerConfigs { .. }
                 | MetadataRecord::GrantProducerIds { .. }
-                | MetadataRecord::SetJournalMarks { .. }
                 | MetadataRecord::Secure(_)
                 | MetadataRecord::SetOwner { .. }
                 | MetadataRecord::SetResourceConfigs { .. }
@@ -93,6 +100,7 @@ impl MetadataUpdate {
         Self {
             image,
             partitions: Some(partitions),
+            marked_partitions,
             deleted_topics,
             reconfigured_topics: (has_same_settings && has_same_slots).then_some(reconfigured),
             affects_all_leaders: have_brokers_changed || !has_same_settings,

@@ -282,6 +282,7 @@ pub(super) fn registration(id: i32, epoch: i64, is_fenced: bool) -> MetadataReco
         epoch,
         is_fenced,
         is_shutting_down: false,
+        is_unfit_bucket_reader: false,
     })
 }
 

@@ -122,6 +122,7 @@ fn registration(id: i32) -> MetadataRecord {
         epoch: BROKER_EPOCH,
         is_fenced: false,
         is_shutting_down: false,
+        is_unfit_bucket_reader: false,
     })
 }
 

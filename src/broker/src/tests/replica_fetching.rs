@@ -74,6 +74,7 @@ fn registration(id: i32) -> MetadataRecord {
         epoch: FOLLOWER.broker_epoch,
         is_fenced: false,
         is_shutting_down: false,
+        is_unfit_bucket_reader: false,
     })
 }
 

@@ -119,7 +119,7 @@ impl Partition {
 
     /// Returns whether nothing is in progress that ties the partition to this shard.
     pub fn can_move(&self) -> bool {
-        let is_bucket_copy = matches!(*self.role.borrow(), RoleState::BucketCopy);
+        let is_bucket_copy = matches!(*self.role.borrow(), RoleState::BucketCopy { .. });
         let is_waiting_to_lead = self
             .replica()
             .is_some_and(|replica| replica.is_waiting_to_lead());

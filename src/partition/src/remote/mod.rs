@@ -23,6 +23,7 @@
 //! - `leader` then uploads segments, applies retention and maintains the manifest.
 //! - `takeover` replaces `election` and `reconcile` for a diskless partition.
 //! - `follower` deletes the local segments that the leader has uploaded.
+//! - `bucket_copy` does the same for a copy of a diskless partition in another rack.
 //! - `upload` copies a range of the log to the bucket.
 //! - `attach` replaces the log with the remote records.
 //! - `producers` loads the producer state that `upload` and `attach` need.
@@ -38,6 +39,7 @@
 
 mod attach;
 mod batch_headers;
+mod bucket_copy;
 mod election;
 mod follower;
 mod fork;

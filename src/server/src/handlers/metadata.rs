@@ -4,6 +4,7 @@
 //! and adds the brokers. Unknown topics that are requested by name may be auto-created first.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::sync::Arc;
 
 use tailwater_broker::{BrokerError, code_of};
@@ -13,7 +14,7 @@ use tailwater_metadata::error_code::{
     UNKNOWN_TOPIC_OR_PARTITION,
 };
 use tailwater_metadata::{
-    MetadataImage, NO_LEADER, PartitionState, Requester, Topic, check_topic_name,
+    BucketReaders, MetadataImage, NO_LEADER, PartitionState, Requester, Topic, check_topic_name,
 };
 use tailwater_security::{Operation, ResourceType};
 use tailwater_shards::{YieldBudget, YieldingIterator, now, timeout};
@@ -22,7 +23,7 @@ use tailwater_wire::messages::metadata_response::{
     MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
 };
 use tailwater_wire::messages::{MetadataRequest, MetadataResponse, TopicName};
-use tailwater_wire::{Response, StrBytes};
+use tailwater_wire::{Response, StrBytes, bucket_readers};
 use uuid::Uuid;
 
 use super::common::{broker_id, broker_ids, topic_name};
@@ -67,6 +68,7 @@ pub(crate) async fn handle(
         version,
         authorizer: context.authorizer(shard),
         includes_operations: request.include_topic_authorized_operations,
+        bucket_readers: shard.broker.bucket_readers(),
     };
     let is_for_all_topics = matches!(requested, RequestedTopics::All);
     let topics = match requested {
@@ -170,6 +172,7 @@ struct TopicDescriber<'a> {
     authorizer: Authorizer<'a>,
     /// Whether to include authorized operations.
     includes_operations: bool,
+    bucket_readers: Rc<BucketReaders>,
 }
 
 impl TopicDescriber<'_> {
@@ -348,14 +351,15 @@ impl TopicDescriber<'_> {
         let partition = |index| {
             let state = self.shard.broker.partition_state(topic, index);
             let leader = self.leader(image, &state);
-            MetadataResponsePartition::default()
+            let entry = MetadataResponsePartition::default()
                 .with_error_code(leader.err().unwrap_or(NONE))
                 .with_partition_index(index)
                 .with_leader_id(leader.unwrap_or(NO_LEADER).into())
                 .with_leader_epoch(state.leader_epoch)
                 .with_replica_nodes(broker_ids(&state.replicas))
                 .with_isr_nodes(broker_ids(&state.isr))
-                .with_offline_replicas(self.shard.offline_replicas(image, &state))
+                .with_offline_replicas(self.shard.offline_replicas(image, &state));
+            bucket_readers::add(entry, self.bucket_readers.of(topic, index))
         };
         MetadataResponseTopic::default()
             .with_error_code(NONE)

@@ -54,17 +54,15 @@ mod writer;
 use std::time::Duration;
 
 use tailwater_codec::disk::{Reader, Writer};
-use tailwater_shards::{random_u64, sleep, timeout};
+use tailwater_shards::{random_u64, sleep};
 use uuid::Uuid;
 
-pub use self::reader::{JournalAccess, JournalCache, JournalReader};
+pub use self::reader::{JournalAccess, JournalCache, JournalReader, JournalWindow};
 pub use self::writer::{Journal, JournalStream};
 use crate::error::FormatError;
 use crate::{Bucket, RemoteError};
 
-/// The timeout of a request's first attempt. It doubles with each further one, so that a slow link
-/// makes progress.
-const FIRST_TIMEOUT: Duration = Duration::from_secs(3);
+/// The most times that a request is made before its failure is returned.
 const ATTEMPTS_MAX: u32 = 6;
 /// The mean pause between two attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -119,7 +117,7 @@ struct JournalListing {
 impl JournalListing {
     async fn load(bucket: &Bucket, id: Uuid) -> Result<Self, RemoteError> {
         let directory = format!("journals/{id}");
-        let names = retry(&directory, || bucket.list_cluster_objects(&directory)).await?;
+        let names = retry(|| bucket.list_cluster_objects(&directory)).await?;
         let numbers = |prefix: &str| -> Vec<u64> {
             let relative = names.iter().filter_map(|name| name.strip_prefix(prefix));
             relative.filter_map(|number| number.parse().ok()).collect()
@@ -131,27 +129,17 @@ impl JournalListing {
     }
 }
 
-/// Repeats a request for `object` while the store is unavailable or slow.
-///
-/// Producers wait for these requests, so a lost response is given up after [`FIRST_TIMEOUT`], and
-/// not after the bucket's `request_timeout_ms` (two minutes by default). Retrying here also spares
-/// a new leader from reading the journal from the start again because one request was throttled.
-async fn retry<T, F>(object: &str, request: impl Fn() -> F) -> Result<T, RemoteError>
+/// Repeats a request while the store is unavailable, for longer than the client does by itself.
+/// That spares a new leader from reading the journal from the start again because one request was
+/// throttled.
+async fn retry<T, F>(request: impl Fn() -> F) -> Result<T, RemoteError>
 where
     F: Future<Output = Result<T, RemoteError>>,
 {
     let mut attempts = 0;
     loop {
-        let limit = FIRST_TIMEOUT * (1 << attempts);
-        let result = timeout(limit, Box::pin(request())).await;
-        let result = result.unwrap_or_else(|_| {
-            Err(RemoteError::Unavailable {
-                object: object.to_owned(),
-                detail: format!("no response in {limit:?}"),
-            })
-        });
         attempts += 1;
-        match result {
+        match Box::pin(request()).await {
             Err(RemoteError::Unavailable { .. }) if attempts < ATTEMPTS_MAX => pause().await,
             result => return result,
         }

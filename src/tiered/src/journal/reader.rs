@@ -44,6 +44,7 @@ use uuid::Uuid;
 
 use super::fence::{self, Fences};
 use super::object::{Section, StoredObject, object_name};
+use super::writer::PUTS_MAX;
 use super::{JournalListing, JournalRef};
 use crate::{Bucket, Manifest, RemoteError};
 
@@ -68,6 +69,18 @@ pub enum JournalAccess {
     /// Reads only what no takeover can discard. An entry that is fenced but not closed yet is
     /// therefore skipped.
     Committed,
+}
+
+/// Some objects of one journal, for a reader that has read the earlier ones.
+#[derive(Debug, Clone, Copy)]
+pub struct JournalWindow {
+    /// The journal's ID.
+    pub id: Uuid,
+    /// The number of the first object.
+    pub first: u64,
+    /// The number of objects to ask for, whether they exist or not. `None` lists the journal, and
+    /// selects all objects from `first` on.
+    pub count: Option<u64>,
 }
 
 /// A cache of indexes and fences, which never change, for a caller that reads the same journals
@@ -145,6 +158,9 @@ pub struct JournalReader {
     bucket: Bucket,
     access: JournalAccess,
     cache: Option<JournalCache>,
+    window: Option<JournalWindow>,
+    /// For each journal that was scanned, the object at which a later reader should continue.
+    next_objects: BTreeMap<Uuid, u64>,
     cursors: BTreeMap<TopicPartition, Cursor>,
     scan: Option<Scan>,
     /// The results that are ready to be returned.
@@ -172,6 +188,8 @@ impl JournalReader {
             bucket: bucket.clone(),
             access,
             cache: None,
+            window: None,
+            next_objects: BTreeMap::new(),
             cursors: cursors.collect(),
             scan: None,
             output: VecDeque::new(),
@@ -183,6 +201,24 @@ impl JournalReader {
     pub fn with_cache(mut self, cache: &JournalCache) -> Self {
         self.cache = Some(cache.clone());
         self
+    }
+
+    /// Limits the reader to `window` of that journal.
+    ///
+    /// # Panics
+    /// Panics unless the access is [`JournalAccess::Stored`]. The other modes promise to find all
+    /// records.
+    #[must_use]
+    pub fn within(mut self, window: JournalWindow) -> Self {
+        assert_eq!(self.access, JournalAccess::Stored);
+        self.window = Some(window);
+        self
+    }
+
+    /// Returns the number of a journal's first object that may have been stored without this reader
+    /// finding it, or 0 if the reader has not scanned that journal.
+    pub fn next_object(&self, id: Uuid) -> u64 {
+        self.next_objects.get(&id).copied().unwrap_or_default()
     }
 
     /// Skips a partition's batches that end at or below `offset`. Call it before [`Self::next`].
@@ -272,6 +308,14 @@ impl JournalReader {
     async fn list(&mut self, scan: &mut Scan) -> Result<(), RemoteError> {
         let bucket = &self.bucket;
         let id = scan.id;
+        let window = self.window.filter(|window| window.id == id);
+        let first = window.map_or(0, |window| window.first);
+        if let Some(count) = window.and_then(|window| window.count) {
+            scan.listed = (first..first.saturating_add(count)).collect();
+            self.next_objects.insert(id, first);
+            return Ok(());
+        }
+
         let mut open = Vec::new();
         for tp in &scan.partitions {
             if let Some(entry) = self.cursors[tp].entries.front()
@@ -290,6 +334,15 @@ impl JournalReader {
             // listing is incomplete. Store an empty fence and list again to find out which.
             listing = fence_and_list(bucket, id, &[]).await?;
         }
+
+        // The last few objects are put concurrently, so some of them may still be missing.
+        let listed_end = listing
+            .objects
+            .last()
+            .map_or(0, |last| last.saturating_add(1));
+        let complete_end = listed_end.saturating_sub(PUTS_MAX as u64);
+        self.next_objects.insert(id, complete_end.max(first));
+        listing.objects.retain(|number| *number >= first);
         scan.listed = listing.objects.into();
 
         // Skip the open entries that have been fenced, because the takeover may discard some of
@@ -310,10 +363,21 @@ impl JournalReader {
     /// Downloads the next objects concurrently, and adds their batches to the output.
     async fn read_next_objects(&mut self, scan: &mut Scan) -> Result<(), RemoteError> {
         if scan.indexed.is_empty() {
-            let numbers = scan
-                .listed
-                .drain(..CONCURRENT_INDEXES.min(scan.listed.len()));
-            let loaded = join_all(numbers.map(|number| self.load_index(scan.id, number))).await;
+            let count = CONCURRENT_INDEXES.min(scan.listed.len());
+            let numbers: Vec<u64> = scan.listed.drain(..count).collect();
+            let loads = numbers
+                .iter()
+                .map(|number| self.load_index(scan.id, *number));
+            let loaded = join_all(loads).await;
+
+            // A later reader can continue after the objects that were found without a gap.
+            let next_object = self.next_objects.entry(scan.id).or_default();
+            for (number, result) in numbers.into_iter().zip(&loaded) {
+                if number == *next_object && matches!(result, Ok(Some(_))) {
+                    *next_object = number.saturating_add(1);
+                }
+            }
+
             // Skip the objects that were deleted since the listing, as they are once no manifest
             // needs them.
             scan.indexed

@@ -11,6 +11,7 @@ use tailwater_codec::kafka::{LengthEncoding, Reader};
 use tailwater_codec::{DecodeError, MalformedReason};
 
 use super::schema::{Array, Schema, Struct};
+use crate::bucket_readers::BUCKET_READERS_TAG;
 use crate::credential_check::CREDENTIAL_CHECK_TAG;
 use crate::forwarding::FORWARDING_TAG;
 use crate::holdings::HOLDINGS_TAG;
@@ -19,7 +20,8 @@ use crate::remote_status::REMOTE_STATUS_TAG;
 use crate::token_owner::TOKEN_OWNER_TAG;
 
 /// Tailwater's private tags that a canonical body may keep although no schema lists them.
-const PRIVATE_TAGS: [u16; 6] = [
+const PRIVATE_TAGS: [u16; 7] = [
+    BUCKET_READERS_TAG,
     REMOTE_STATUS_TAG,
     TRAFFIC_TAG,
     HOLDINGS_TAG,

@@ -94,6 +94,8 @@ pub struct Fetched {
     /// If the log diverges from what the consumer has read, the end offset of their last common
     /// epoch.
     pub diverges_at: Option<i64>,
+    /// The node from which the consumer should fetch instead (KIP-392).
+    pub redirect: Option<i32>,
 }
 
 /// Filters out aborted records as Kafka's consumer does. `aborted` has producer IDs and first
@@ -201,6 +203,7 @@ impl KafkaClient {
             high_watermark: data.high_watermark,
             last_stable_offset: data.last_stable_offset,
             diverges_at: Some(data.diverging_epoch.end_offset).filter(|end| *end >= 0),
+            redirect: Some(data.preferred_read_replica.0).filter(|node| *node >= 0),
             batches,
         })
     }

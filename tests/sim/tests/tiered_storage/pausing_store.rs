@@ -26,6 +26,7 @@ pub(crate) struct PausingStore {
     store: SimObjectStore,
     rule: Arc<Mutex<Option<HoldRule>>>,
     denied: Arc<Mutex<Vec<String>>>,
+    denies_reads: Arc<Mutex<bool>>,
 }
 
 impl PausingStore {
@@ -35,6 +36,7 @@ impl PausingStore {
             store: tiered.store().clone(),
             rule: Arc::default(),
             denied: Arc::default(),
+            denies_reads: Arc::default(),
         };
         tiered.config_mut(node).remote.as_mut().unwrap().store = Arc::new(pausing.clone());
         pausing
@@ -53,6 +55,11 @@ impl PausingStore {
     /// Denies the puts and deletes whose object name contains one of `name_parts`.
     pub(crate) fn deny(&self, name_parts: Vec<String>) {
         *self.denied.lock().unwrap() = name_parts;
+    }
+
+    /// Denies all gets, or stops doing so.
+    pub(crate) fn deny_reads(&self, denies: bool) {
+        *self.denies_reads.lock().unwrap() = denies;
     }
 
     pub(crate) fn is_holding(&self) -> bool {
@@ -104,6 +111,10 @@ impl ObjectStore for PausingStore {
     }
 
     fn get(&self, name: &str, range: Range<u64>) -> ObjectFuture<Bytes> {
+        if *self.denies_reads.lock().unwrap() {
+            let denied = ObjectError::new(ObjectErrorKind::Denied, name);
+            return Box::pin(std::future::ready(Err(denied)));
+        }
         self.store.get(name, range)
     }
 

@@ -19,20 +19,19 @@
 //! A fetch session serves next the partitions for which a response had no room. Their prefetch
 //! starts at once, so that the disk works while the response is sent.
 
-use super::ReadMode;
 use super::reader::Reader;
+use super::{ReadMode, bucket_consumer};
 use crate::broker::BrokerShard;
 use crate::response_memory::RetainedBuffers;
 use crate::shard_load::LoadMeter;
 use crate::{BrokerError, Parts};
 use bytes::Bytes;
 use futures_util::future::{Either, FutureExt, LocalBoxFuture, Ready, ready};
-use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 use tailwater_partition::{
     EpochEnd, FetchPosition, FetchStart, Isolation, Partition, PartitionError, PartitionOffsets,
-    PartitionTable, ReadRange, Records, TailRead, TailSnapshotCell,
+    ReadRange, Records, TailRead, TailSnapshotCell,
 };
 use tailwater_shards::{ReadyMarker, YieldBudget, spawn};
 use tailwater_storage::{AbortedTransaction, Prefetch, TopicPartition};
@@ -137,12 +136,7 @@ impl ReadOutcome {
     pub(crate) fn failed(error: BrokerError) -> Self {
         Self {
             error: Some(error),
-            ..Self::empty(PartitionOffsets {
-                log_start: -1,
-                last_stable_offset: -1,
-                high_watermark: -1,
-                acknowledged_end: -1,
-            })
+            ..Self::empty(PartitionOffsets::UNKNOWN)
         }
     }
 
@@ -212,19 +206,19 @@ impl From<TailRead> for ReadOutcome {
 }
 
 /// A partition read after validation.
-enum Validated {
+pub(super) enum Validated {
     /// The result is already known, and there is nothing to read.
     Done(ReadOutcome),
     Readable(Readable),
 }
 
 /// A partition that has records for the fetch.
-struct Readable {
-    partition: Rc<Partition>,
-    range: ReadRange,
-    bytes_max: usize,
+pub(super) struct Readable {
+    pub(super) partition: Rc<Partition>,
+    pub(super) range: ReadRange,
+    pub(super) bytes_max: usize,
     /// Followers never read from tiered storage.
-    is_follower: bool,
+    pub(super) is_follower: bool,
 }
 
 impl Readable {
@@ -490,7 +484,7 @@ pub(crate) fn read(broker: &Rc<BrokerShard>, request: ReadRequest) -> PendingRea
     let mut parts = Parts::with_capacity(request.parts.len());
     for part in request.parts {
         parts.push(watch_and_validate(
-            &broker.partitions,
+            broker,
             part,
             request.isolation,
             request.watch_set,
@@ -575,13 +569,19 @@ async fn start_prefetches(
 /// Registers the partition's watch, if the read has one, and then checks the fetch position.
 /// Returns the range to read, or the final result if there is nothing to read.
 fn watch_and_validate(
-    partitions: &RefCell<PartitionTable>,
+    broker: &Rc<BrokerShard>,
     part: ReadPart,
     isolation: Isolation,
     watch_set: u64,
     in_session: bool,
 ) -> Validated {
-    let partition = match (partitions.borrow().find(part.tp), &part.reader) {
+    if let Reader::BucketConsumer { leader } = part.reader {
+        return bucket_consumer::watch_and_validate(
+            broker, &part, leader, isolation, watch_set, in_session,
+        );
+    }
+
+    let partition = match (broker.partitions.borrow().find(part.tp), &part.reader) {
         (Ok(partition), _) => partition,
         (Err(error), Reader::Consumer) => {
             return Validated::Done(ReadOutcome::failed(error.into()));
@@ -680,7 +680,7 @@ fn validate(
 
 /// Returns the result of a read that failed its validation, with what the client needs in order to
 /// recover.
-fn rejection(error: PartitionError, reader: &Reader) -> ReadOutcome {
+pub(super) fn rejection(error: PartitionError, reader: &Reader) -> ReadOutcome {
     let mut outcome = ReadOutcome::failed(error.clone().into());
     match (error, reader) {
         (PartitionError::FencedLeaderEpoch { current, .. }, _) => {

@@ -27,6 +27,7 @@
 //! limit.
 
 mod backlog;
+mod bucket_consumer;
 mod local;
 mod reader;
 mod results;

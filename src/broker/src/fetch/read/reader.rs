@@ -4,7 +4,7 @@
 //! The shard that received a fetch picks a [`Reader`] for each partition, and sends it with the
 //! read to the shard that owns the partition. A `Slot` is the fetch's state for one partition.
 
-use tailwater_metadata::{BrokerIds, MetadataImage, PartitionState, Topic};
+use tailwater_metadata::{BrokerIds, MetadataImage, NO_LEADER, PartitionState, Topic};
 use tailwater_partition::FollowerFetch;
 
 use crate::BrokerError;
@@ -20,8 +20,14 @@ pub(crate) enum Reader {
     LeaderConsumer,
     /// A consumer that a follower may serve (KIP-392).
     RackConsumer {
-        /// The followers to which the leader should redirect the consumer if it can.
+        /// The brokers to which the leader should redirect the consumer if it can.
         candidates: BrokerIds,
+    },
+    /// A consumer of a diskless partition, which this broker serves from the bucket because it is in
+    /// the consumer's rack.
+    BucketConsumer {
+        /// The broker to which the consumer returns if it cannot be served here.
+        leader: i32,
     },
     /// A follower.
     Follower {
@@ -57,9 +63,29 @@ impl Reader {
         let local_id = broker.broker_id();
         let request = &slot.request;
 
-        // Only the leader serves reads, with two exceptions. Any replica may serve a consumer with
-        // a rack (KIP-392). A *survivor* serves in place of a lost leader, while there is no quorum
-        // to elect another.
+        // A diskless partition has no followers. The brokers in other racks read the bucket instead.
+        if let Some(rack) = &params.rack
+            && topic.config.is_diskless
+            && params.replica.is_none()
+            && state.leader != NO_LEADER
+        {
+            if state.leader == local_id {
+                let readers = broker.bucket_readers();
+                let readers = readers.of(topic, request.partition).iter().copied();
+                return Ok(Self::RackConsumer {
+                    candidates: readers.filter(|id| is_in_rack(image, *id, rack)).collect(),
+                });
+            }
+            if is_in_rack(image, local_id, rack) {
+                return Ok(Self::BucketConsumer {
+                    leader: state.leader,
+                });
+            }
+        }
+
+        // Otherwise only the leader serves reads, with two exceptions. Any replica may serve a
+        // consumer with a rack (KIP-392). A *survivor* serves in place of a lost leader, while there
+        // is no quorum to elect another.
         let may_serve = state.leader == local_id
             || (params.rack.is_some() && state.replicas.contains(&local_id))
             || broker.replica_manager.context.is_survivor(state);
@@ -103,22 +129,22 @@ impl Reader {
         match self {
             Self::Consumer | Self::LeaderConsumer => true,
             Self::RackConsumer { candidates } => candidates.is_empty(),
-            Self::Follower { .. } => false,
+            Self::BucketConsumer { .. } | Self::Follower { .. } => false,
         }
     }
 }
 
 /// Returns the active in-sync followers in `rack`. The list is empty if the leader is in that rack.
 fn followers_in_rack(image: &MetadataImage, state: &PartitionState, rack: &str) -> BrokerIds {
-    let is_in_rack = |id: &i32| {
-        let broker = image.cluster().and_then(|cluster| cluster.broker(*id));
-        broker.is_some_and(|broker| {
-            broker.is_active() && broker.identity.rack.as_deref() == Some(rack)
-        })
-    };
-    if is_in_rack(&state.leader) {
-        BrokerIds::new()
-    } else {
-        state.isr.iter().copied().filter(is_in_rack).collect()
+    if is_in_rack(image, state.leader, rack) {
+        return BrokerIds::new();
     }
+    let isr = state.isr.iter().copied();
+    isr.filter(|id| is_in_rack(image, *id, rack)).collect()
+}
+
+/// Returns whether broker `id` is active and in `rack`.
+fn is_in_rack(image: &MetadataImage, id: i32, rack: &str) -> bool {
+    let broker = image.cluster().and_then(|cluster| cluster.broker(id));
+    broker.is_some_and(|broker| broker.is_active() && broker.identity.rack.as_deref() == Some(rack))
 }

@@ -77,6 +77,7 @@ fn registration(id: i32) -> MetadataRecord {
         epoch: 1,
         is_fenced: false,
         is_shutting_down: false,
+        is_unfit_bucket_reader: false,
     })
 }
 

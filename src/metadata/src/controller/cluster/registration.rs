@@ -30,8 +30,8 @@ use crate::cluster_request::{
     BrokerHeartbeatRequest, BrokerHeartbeatResponse, BucketAccess, RegisterBrokerRequest,
 };
 use crate::{
-    BrokerIdentity, BrokerRegistration, Controller, Endpoint, MetadataError, MetadataRecord,
-    NO_LEADER, Topic,
+    BrokerIdentity, BrokerRegistration, BucketReaders, Controller, Endpoint, MetadataError,
+    MetadataRecord, NO_LEADER, Topic,
 };
 
 /// The most listeners, and the most features, in a registration.
@@ -90,6 +90,7 @@ impl Controller {
             epoch,
             is_fenced: true,
             is_shutting_down: false,
+            is_unfit_bucket_reader: false,
         };
         self.write(MetadataRecord::SetBroker(registration), records);
         let sessions = &mut self.control_mut().sessions;
@@ -264,11 +265,30 @@ impl Controller {
             self.review_diskless_leader(id, records);
         }
 
+        self.update_bucket_reader(request, records);
+
         Ok(BrokerHeartbeatResponse {
             is_fenced: self.broker(id).is_none_or(|broker| broker.is_fenced),
             should_shut_down,
             should_probe_bucket: self.control().sessions.has_bucket_outage(),
         })
+    }
+
+    /// Records in a broker's registration whether it can serve consumers from the bucket, so that
+    /// leaders redirect them only to a broker that can.
+    fn update_bucket_reader(&mut self, heartbeat: &BrokerHeartbeatRequest, records: &mut Records) {
+        let is_unfit = BucketReaders::are_enabled(self.state.image())
+            && (heartbeat.is_degraded || heartbeat.bucket == Some(BucketAccess::Failing));
+
+        if let Some(broker) = self.broker(heartbeat.broker_id)
+            && broker.is_unfit_bucket_reader != is_unfit
+        {
+            let broker = BrokerRegistration {
+                is_unfit_bucket_reader: is_unfit,
+                ..broker.clone()
+            };
+            self.write(MetadataRecord::SetBroker(broker), records);
+        }
     }
 
     /// Returns whether the broker has a replica of a partition that is offline or below its minimum

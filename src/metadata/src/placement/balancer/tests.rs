@@ -89,6 +89,7 @@ impl Model {
                 epoch: 1,
                 is_fenced: false,
                 is_shutting_down: false,
+                is_unfit_bucket_reader: false,
             };
             state
                 .apply(&MetadataRecord::SetBroker(registration))

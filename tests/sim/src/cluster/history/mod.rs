@@ -114,6 +114,10 @@ impl Run {
                 .with("balancer.dead.broker.timeout.ms", rng.pick(&["0", "500"]))
                 .with("balancer.throttled.rate", rng.pick(&["200000", "50000000"]));
         }
+        if features.is_diskless {
+            let selector = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
+            spec = spec.with("replica.selector.class", selector);
+        }
         let mut placements = PlacementSchedule::of_seed(seed);
         if placements.is_some() {
             spec = spec.with("log.shard.width", "0");

@@ -4,6 +4,8 @@ mod configuration;
 pub(crate) mod journals;
 pub(crate) mod losses;
 mod outages;
+mod racks;
+mod stragglers;
 pub(crate) mod takeovers;
 
 use std::collections::BTreeMap;

@@ -2,8 +2,11 @@
 
 use super::{Context, Outcome, Workload};
 use crate::cluster::history::ledger::{Ledger, Reading};
-use crate::cluster::history::topics::{CACHED, COMPACTED, TRIMMED, Tp};
-use crate::cluster::{FetchFrom, Isolation, RequestError, ResponseError};
+use crate::cluster::history::topics::{CACHED, COMPACTED, TRIMMED, Tp, is_diskless};
+use crate::cluster::{FetchFrom, Fetched, Isolation, Leader, RequestError, ResponseError};
+
+/// The most redirects that one fetch follows.
+const REDIRECTS_MAX: usize = 3;
 
 /// A consumer of one partition that sends leader epochs, and so detects truncation (KIP-320).
 pub(super) struct Consumer {
@@ -34,6 +37,27 @@ impl Consumer {
         }
     }
 
+    /// Fetches at the position. Most fetches of a diskless partition name a rack, and follow the
+    /// redirects to a bucket replica and back.
+    async fn fetch(&self, context: &mut Context, leader: Leader) -> Outcome<Fetched> {
+        let mut from = self.position;
+        if is_diskless(context.features, self.tp.0) {
+            from.rack = context.rng.pick(&["", "a", "b", "c"]);
+        }
+
+        let mut replica = leader;
+        for _ in 0..=REDIRECTS_MAX {
+            let fetched = context.client.fetch(replica, self.tp, from).await?;
+            match fetched.redirect {
+                Some(node) => replica.node = node,
+                // A bucket replica that has yet to catch up must not count as progress.
+                None if fetched.high_watermark < 0 && replica.node != leader.node => break,
+                None => return Ok(fetched),
+            }
+        }
+        Err(RequestError::Code(ResponseError::OffsetNotAvailable))
+    }
+
     /// Handles a position that the leader's log no longer has, by starting again at its earliest
     /// offset.
     async fn reset(&mut self, context: &mut Context, reason: &str) -> Outcome {
@@ -60,7 +84,7 @@ impl Workload for Consumer {
     async fn step(&mut self, context: &mut Context) -> Outcome {
         let leader = context.leader(self.tp).await?;
         self.position.bytes_max = context.rng.pick(&[1, 500, 1 << 20, 1 << 20]);
-        let fetched = match context.client.fetch(leader, self.tp, self.position).await {
+        let fetched = match self.fetch(context, leader).await {
             Err(RequestError::Code(ResponseError::OffsetOutOfRange)) => {
                 return self
                     .reset(context, &format!("OFFSET_OUT_OF_RANGE from {leader:?}"))

@@ -1,0 +1,54 @@
+"""Stock consumers that read a diskless topic in their own rack."""
+
+import pytest
+
+from system.cluster.replicas import FOLLOWER_FETCHING
+from system.harness import members
+from system.harness.group import Group
+
+CLIENTS = ("java", "confluent", "franz-go")
+RECORDS_PER_ROUND = 50
+
+
+@pytest.mark.parametrize("store", ["file"], indirect=True)
+def test_consumers_read_from_the_bucket_in_their_rack(deployment, monkeypatch):
+    deployment.configure({"replica.selector.class": FOLLOWER_FETCHING, "group.initial.rebalance.delay.ms": 0})
+    deployment.start(*deployment.remote_flags).create_diskless("events", 1)
+    leader = deployment.leader("events", 0)
+    reader = deployment.others(leader)[0]
+
+    # Tailwater's own tools do not take the readers for replicas.
+    assert len(leader.partitions("events")[0]["replica_nodes"]) == 3
+    assert [row["replicas"] for row in deployment.rows("topics", "describe", "events")] == [[leader.id]]
+
+    monkeypatch.setenv("CLIENT_RACK", reader.flags[reader.flags.index("--rack") + 1])
+    groups = []
+    for name in CLIENTS:
+        group = Group(members.clients(deployment.bootstrap)[name], "range", "events", deployment.work / "members.log")
+        group.group = name
+        deployment.cleanup.callback(group.end)
+        group.start(name, session_ms=45_000)
+        groups.append(group)
+
+    values = []
+
+    def write_and_read():
+        new = [f"record-{len(values) + index}" for index in range(RECORDS_PER_ROUND)]
+        deployment.command("produce", "events", stdin="\n".join(new), at=leader)
+        values.extend(new)
+        deployment.wait("all groups have read", lambda: all(len(group.seen) >= len(values) for group in groups))
+        for group in groups:
+            assert not group.failure and [group.seen[0, offset] for offset in range(len(values))] == values
+
+    def records_served(node):
+        return node.metric("topic_records_out_total", topic="events")
+
+    # The first round has a backlog, and in the second the consumers are already waiting.
+    write_and_read()
+    write_and_read()
+    deployment.wait("the reader has served all", lambda: records_served(reader) >= len(CLIENTS) * len(values))
+    assert records_served(leader) == 0
+
+    # Without a broker in their rack, the consumers return to the leader.
+    reader.stop()
+    write_and_read()
