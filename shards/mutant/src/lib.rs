@@ -362,6 +362,9 @@ mutant! {
     /// Injected bug (replication): a replica outside the ISR and the ELR is elected although
     /// unclean election is off.
     ElectedOutsideIsrAndElr,
+    /// Injected bug (replication): when a broker's health changes, the controller reconsiders only
+    /// the partitions that have this broker in their ISR.
+    OnlyOwnPartitionsReconciled,
     /// Injected bug: a new topic reuses the id of a deleted topic with the same name.
     TopicIdReused,
     /// Injected bug: CreateTopics responds before the change is durable.

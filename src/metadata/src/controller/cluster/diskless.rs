@@ -12,12 +12,11 @@ use std::collections::BTreeMap;
 
 use smallvec::SmallVec;
 
-use super::Records;
 use super::brokers::{ActiveBrokers, Health};
 use super::partition_change::without;
 use super::sessions::Sessions;
 use crate::cluster_request::BucketAccess;
-use crate::{BrokerIds, Controller, CreateTopic, MetadataError, MetadataImage, PartitionState};
+use crate::{BrokerIds, CreateTopic, MetadataError, MetadataImage, PartitionState};
 
 /// Returns the request for a diskless topic with its replication factor set to 1. A higher factor
 /// is accepted and ignored, because applications such as Kafka Streams always ask for one, and the
@@ -54,25 +53,6 @@ pub(super) fn check_target(target: &[i32], brokers: &ActiveBrokers) -> Result<()
              maintenance, or cannot reach the bucket.",
             target[0]
         ))),
-    }
-}
-
-impl Controller {
-    /// Moves the diskless partitions of broker `id` if another broker is more suitable.
-    pub(super) fn review_diskless_leader(&mut self, id: i32, records: &mut Records) {
-        let brokers = self.active_brokers();
-        let has_target = brokers
-            .iter()
-            .any(|candidate| brokers.diskless.should_replace(&brokers, id, candidate));
-        let leads_any = || DisklessPlacer::count_loads(self.state.image()).contains_key(&id);
-        if has_target && leads_any() {
-            // No edit is needed, because building each change runs the placer.
-            self.change_partitions(
-                |topic, state| topic.config.is_diskless && state.leader == id,
-                |_| {},
-                records,
-            );
-        }
     }
 }
 

@@ -22,6 +22,7 @@ mod elections;
 mod partition_change;
 mod placement;
 mod reassignment;
+mod reconcile;
 mod registration;
 mod sessions;
 #[cfg(test)]
@@ -35,6 +36,7 @@ use uuid::Uuid;
 use self::brokers::ActiveBrokers;
 use self::elections::PreferredLeaderSchedule;
 use self::partition_change::PartitionChange;
+use self::reconcile::LastPass;
 use self::sessions::Sessions;
 use super::{Controller, Decision, REQUEST_PARTITIONS_MAX};
 use crate::{
@@ -64,6 +66,7 @@ pub struct ControllerConfig {
 pub(super) struct ClusterControl {
     sessions: Sessions,
     schedule: PreferredLeaderSchedule,
+    last_pass: LastPass,
 }
 
 /// The records of a decision, which have already been applied.
@@ -115,6 +118,7 @@ impl Controller {
         let control = ClusterControl {
             sessions,
             schedule: PreferredLeaderSchedule::new(image, now),
+            last_pass: LastPass::default(),
         };
 
         let node_id = image
@@ -141,13 +145,15 @@ impl Controller {
         self.control_mut().sessions.timeout = timeout;
     }
 
-    /// Does the periodic work: fences brokers whose session has expired, and returns leadership to
-    /// preferred replicas. Call it every few tens of milliseconds.
+    /// Does the periodic work: fences brokers whose session has expired, moves partitions off
+    /// brokers that cannot serve them, and returns leadership to preferred replicas. Call it every
+    /// few tens of milliseconds.
     pub fn tick(&mut self) -> Vec<MetadataRecord> {
         let mut records = Vec::new();
         while let Some(broker_id) = self.control().sessions.oldest_expired() {
             records.append(&mut self.end_session(broker_id));
         }
+        self.reconcile(&mut records);
         self.elect_due_preferred_leaders(&mut records);
         records
     }

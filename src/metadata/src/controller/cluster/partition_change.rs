@@ -312,15 +312,17 @@ impl<'a> PartitionChange<'a> {
             return Some(best);
         }
 
-        // A leader that can continue hands over only to a healthy broker: either because it is in
-        // maintenance, or because the preferred replica is being elected.
+        // An active leader hands over to a healthier broker, or to a healthy preferred replica that
+        // is being elected. A degraded leader may still be in an ISR of the minimum size, where
+        // another leader can at least accept writes with acks=1.
         let is_best_healthy = self.brokers.health(best) == Some(Health::Healthy);
         let is_preferred =
             self.election == Election::Preferred && state.replicas.first() == Some(&best);
         let hands_over = match self.brokers.health(current) {
             None => true,
             Some(Health::InMaintenance) => is_best_healthy,
-            Some(Health::Healthy | Health::Degraded) => is_preferred && is_best_healthy,
+            Some(Health::Degraded) => self.brokers.health(best) != Some(Health::Degraded),
+            Some(Health::Healthy) => is_preferred && is_best_healthy,
         };
         Some(if hands_over { best } else { current })
     }

@@ -27,7 +27,7 @@ use uuid::Uuid;
 use super::partition_change::without;
 use super::{BROKERS_MAX, Records};
 use crate::cluster_request::{
-    BrokerHeartbeatRequest, BrokerHeartbeatResponse, BucketAccess, RegisterBrokerRequest,
+    BrokerHeartbeatRequest, BrokerHeartbeatResponse, RegisterBrokerRequest,
 };
 use crate::{
     BrokerIdentity, BrokerRegistration, BucketReaders, Controller, Endpoint, MetadataError,
@@ -249,20 +249,11 @@ impl Controller {
             if request.is_ready && is_caught_up && !is_delayed() {
                 self.unfence(broker, records);
             }
-        } else if was_degraded != request.is_degraded {
-            // Rebuild the partitions that have this broker in their ISR. If it has become degraded,
-            // it may leave them. If it has recovered, another degraded member may now be able to
-            // leave.
-            self.change_partitions(|_, state| state.isr.contains(&id), |_| {}, records);
         }
 
-        // A diskless partition needs a broker that can reach the bucket (the object store). While
-        // this broker cannot, look for a better one on every heartbeat, because suitable brokers
-        // can appear and new partitions can be created at any time.
-        if old_access == Some(BucketAccess::Failing)
-            || request.bucket == Some(BucketAccess::Failing)
-        {
-            self.review_diskless_leader(id, records);
+        // The next tick would do this too, but writes may be failing until then.
+        if was_degraded != request.is_degraded || old_access != request.bucket {
+            self.reconcile(records);
         }
 
         self.update_bucket_reader(request, records);

@@ -140,6 +140,12 @@ impl Sessions {
         confirmed.map(|(id, _)| *id).collect()
     }
 
+    /// Returns a broker's session if this controller has received one of its heartbeats.
+    pub(super) fn reported(&self, id: i32) -> Option<&Session> {
+        let session = self.by_broker.get(&id);
+        session.filter(|session| session.metadata_version > 0)
+    }
+
     /// Returns the brokers that have only just registered.
     pub(super) fn starting(&self) -> Vec<i32> {
         let is_recent = |at| self.now < at + STARTUP_TIME;

@@ -143,9 +143,9 @@ fn controlled_shutdown_waits_until_brokers_have_applied_leader_changes() {
 #[test]
 fn degraded_brokers_leave_isr_only_down_to_its_minimum() {
     let mut cluster = Cluster::with_topic();
-    for id in 1..=3 {
+    for (id, leader) in [(1, 2), (2, 3), (3, 3)] {
         cluster.heartbeat_with(id, |request| request.is_degraded = true);
-        cluster.assert_partition(2, &[2, 3], &[]);
+        cluster.assert_partition(leader, &[2, 3], &[]);
     }
     assert_eq!(
         cluster.alter_isr(&[1, 2, 3]),

@@ -3,14 +3,14 @@
 use super::*;
 use crate::config::{MAINTENANCE_CONFIG, REMOTE_STORAGE_SYSTEM_CONFIG, STORAGE_MODE_CONFIG};
 
-fn cluster_with_bucket() -> Cluster {
+pub(super) fn cluster_with_bucket() -> Cluster {
     let state = MetadataState::new(settings(&[(REMOTE_STORAGE_SYSTEM_CONFIG, "true")]));
     let mut cluster = Cluster::from_state(state, 3);
     (1..=3).for_each(|id| cluster.join(identity(id)));
     cluster
 }
 
-fn diskless(name: &str, replication_factor: i16) -> CreateTopic {
+pub(super) fn diskless(name: &str, replication_factor: i16) -> CreateTopic {
     CreateTopic {
         configs: vec![(STORAGE_MODE_CONFIG.to_owned(), Some("diskless".to_owned()))],
         ..topic(name, 1, replication_factor)

@@ -7,6 +7,7 @@ mod diskless;
 mod limits;
 mod partitions;
 mod random;
+mod reconcile;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
