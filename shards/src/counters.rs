@@ -70,6 +70,12 @@ counters! {
     FetchBytesCopied => "fetch_bytes_copied",
     /// Segments of tiered partitions that were uploaded and added to a manifest.
     RemoteSegmentsUploaded => "remote_segments_uploaded",
+    /// Bytes of uploaded segments that were deleted from the disk because it was short of space.
+    RemoteEvictedBytes => "remote_evicted_bytes",
+    /// Times that a partition was asked to upload early because the disk was short of space.
+    RemoteEarlyUploads => "remote_early_uploads",
+    /// Times that appends waited for an eviction to free disk space.
+    RemoteEvictionWaits => "remote_eviction_waits",
     /// Failed attempts to upload a segment, or to read or update the manifest of a tiered
     /// partition.
     RemoteTieringErrors => "remote_tiering_errors",

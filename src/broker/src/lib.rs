@@ -53,6 +53,7 @@ pub use cross_shard::{ShardReply, ShardRequest};
 pub use error::{BrokerError, PeerCallError, code_of};
 pub use placement::{CompletedMove, MovePauses, ShardTable};
 pub use remote::backup::{BackupError, MetadataBackup, choose_cluster};
+pub use remote::eviction::{UploadClient, UploadRequest, UploadResponse};
 pub use remote::read_only::ReadOnlyError;
 pub use response_budget::ResponseBudget;
 pub use schema_ids::{SchemaLogChunk, SchemaLogClient, SchemaLogPosition, SchemaLogRead};

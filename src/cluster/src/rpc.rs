@@ -18,7 +18,7 @@ use bytes::{Buf, Bytes};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tailwater_broker::link::{LinkQuery, LinkReport};
-use tailwater_broker::{SchemaLogChunk, SchemaLogRead};
+use tailwater_broker::{SchemaLogChunk, SchemaLogRead, UploadRequest, UploadResponse};
 use tailwater_client::Address;
 use tailwater_metadata::balancer::LoadReport;
 use tailwater_metadata::{BrokerRegistration, ControllerRequest, ControllerResponse};
@@ -34,7 +34,7 @@ use crate::{PeerConnection, PeerError, StorageSettings};
 /// so this check also keeps incompatible nodes from replicating.
 const FORMAT_VERSION: u8 = 6;
 /// The versions that the development builds before 0.1.0 sent.
-const PRERELEASE_VERSIONS: [u8; 4] = [1, 2, 3, 4];
+const PRERELEASE_VERSIONS: [u8; 5] = [1, 2, 3, 4, 5];
 /// The bytes before the header: the format version, and the header's length as a little-endian
 /// `u32`.
 const PREFIX_BYTES: usize = 5;
@@ -68,6 +68,9 @@ pub(crate) enum RequestBody {
     /// Asks for the node's disk space, replica sizes and traffic. Sent only while the balancer is
     /// enabled.
     Load,
+    /// Asks the node to upload segments of partitions that it leads, so that a follower can evict
+    /// them.
+    Upload(UploadRequest),
     /// Reads `_schemas`, which the node leads.
     SchemaLog(SchemaLogRead),
     /// Asks for the node's report about a link, which mirrors topics from another cluster.
@@ -84,6 +87,7 @@ pub(crate) enum PeerResponse {
     Raft,
     Controller(ControllerOutcome),
     Load(LoadReport),
+    Upload(UploadResponse),
     Link(Box<LinkReport>),
     /// One result per query.
     ConsumerLag(Vec<EncodedLag>),

@@ -22,11 +22,10 @@
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
-use std::time::Duration;
 
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Notify;
-use tailwater_shards::{Counter, count, sleep, timeout};
+use tailwater_shards::{Counter, count};
 use tailwater_storage::TopicPartition;
 use tailwater_tiered::{JournalStream, ManifestWriter};
 
@@ -58,7 +57,7 @@ pub(crate) struct Diskless {
     /// Notified when `manifest_log_start` or the role changes.
     changed: Notify,
     /// Notified to wake the tiering task early.
-    tiering_due: Notify,
+    pub(crate) tiering_due: Notify,
 }
 
 impl Diskless {
@@ -162,14 +161,6 @@ impl Partition {
             diskless.takeovers.get_or_init(|| Rc::clone(takeovers));
             diskless.marks.get_or_init(|| Rc::clone(marks));
             self.request_takeover();
-        }
-    }
-
-    /// Sleeps for `delay`, or until a request waits for the partition's manifest.
-    pub async fn wait_until_tiering_is_due(&self, delay: Duration) {
-        match &self.diskless {
-            Some(diskless) => _ = timeout(delay, diskless.tiering_due.notified()).await,
-            None => sleep(delay).await,
         }
     }
 

@@ -36,6 +36,7 @@ pub use self::moving::{MoveBlocker, MovedPartition};
 use crate::acks::DurabilityLevel;
 use crate::diskless::Diskless;
 use crate::producer_state::ProducerStates;
+use crate::remote::EvictionState;
 use crate::remote_read::RemoteLogSlot;
 use crate::role::{Replica, Role, RoleState};
 use crate::tail_snapshot::TailPublisher;
@@ -138,6 +139,7 @@ pub struct Partition {
     /// The session in which this replica last wrote a tiered manifest, or 0. It tells this
     /// replica's manifests from those that a copy of the cluster wrote in the same leader epoch.
     pub(crate) manifest_session: Cell<u64>,
+    pub(crate) eviction: EvictionState,
     watchers: RefCell<Watchers>,
     tail: TailPublisher,
     pub(crate) remote_log: RemoteLogSlot,
@@ -222,6 +224,7 @@ impl Partition {
             is_manifest_lost: Cell::new(false),
             is_behind_bucket: Cell::new(false),
             manifest_session: Cell::new(0),
+            eviction: EvictionState::default(),
             watchers: RefCell::default(),
             tail: TailPublisher::default(),
             remote_log: RefCell::default(),

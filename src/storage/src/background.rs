@@ -15,11 +15,10 @@ use tailwater_shards::{YieldBudget, timeout, wall_clock_ms, yield_now};
 
 use crate::deletion;
 use crate::full_wal_log::FullWalLog;
-use crate::log::Log;
 use crate::storage::{StorageShard, free_bytes};
 
-/// Interval between free space checks. A check also runs when half of the shard's disk budget is
-/// used.
+/// Interval between free space checks. A check also runs when a quarter of the shard's disk budget
+/// is used.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Minimum disk budget at which appends resume after the disk was full.
@@ -72,7 +71,7 @@ pub(crate) async fn retain(shared: Rc<StorageShard>) {
 /// once space is available. Also closes idle segment files and deletes unneeded spare files, which
 /// hold the space of deleted segments, and logs a full WAL.
 pub(crate) async fn watch_disk(shared: Rc<StorageShard>) {
-    let mut was_full = false;
+    let mut was_rejecting = false;
     let mut full_wal_log = FullWalLog::default();
     loop {
         shared.segment_locks.close_unused();
@@ -86,10 +85,10 @@ pub(crate) async fn watch_disk(shared: Rc<StorageShard>) {
             // them.
             let reserve = shared.config.disk_reserve_bytes;
             let pending = pending_before.max(shared.wal.pending_bytes()) as u64;
-            let unflushed: u64 = shared.logs.borrow().values().map(Log::unflushed).sum();
+            let unflushed = shared.unflushed_bytes();
             shared
                 .disk_budget
-                .refresh(free.saturating_sub(reserve), unflushed + pending);
+                .refresh(free, reserve, unflushed + pending);
 
             // Count the disk as full if the WAL needs another file and has no space for it.
             // Otherwise appends would block waiting for the file instead of being rejected.
@@ -99,10 +98,11 @@ pub(crate) async fn watch_disk(shared: Rc<StorageShard>) {
             // Once the disk is full, it stays so until there is a useful budget again.
             let is_still_full = shared.is_full() && shared.disk_budget.left() < RESUME_BYTES_MIN;
             let is_full = free < reserve || is_wal_blocked || is_still_full;
-            if is_full != was_full {
-                log_fullness_change(&shared, is_full, free);
+            let is_rejecting = is_full && !shared.is_eviction_expected.get();
+            if is_rejecting != was_rejecting {
+                log_fullness_change(&shared, is_rejecting, free);
             }
-            was_full = is_full;
+            was_rejecting = is_rejecting;
 
             // If space is short, delete the files that are kept from discarded replicas, delete
             // without pauses, and create no more WAL files.
@@ -116,7 +116,7 @@ pub(crate) async fn watch_disk(shared: Rc<StorageShard>) {
         shared.spare_files.expire(&shared);
         full_wal_log.check(&shared);
 
-        // Sample again after the interval, or earlier if appends have used half of the budget.
+        // Sample again after the interval, or earlier if appends have used much of the budget.
         let refresh_requested = pin!(shared.disk_budget.refresh_requested.notified());
         let paused = pin!(pause(&shared, WATCH_INTERVAL));
         if let Either::Left((is_running, _)) = select(paused, refresh_requested).await

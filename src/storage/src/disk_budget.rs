@@ -5,11 +5,18 @@
 //!
 //! Free space is only sampled periodically, and a fast device can write a lot between samples. Each
 //! sample therefore gives the shard a budget that appends consume, and a new sample is requested as
-//! soon as half of the budget is used. This module does no I/O.
+//! soon as a quarter of the budget is used.
+//!
+//! With tiered storage, a full disk may only be waiting for an eviction. Producers and followers
+//! then wait. The append that has found the budget too small, and the broker's own appends, use the
+//! *overdraft*, which is half of the reserve. This module does no I/O.
 
 use std::cell::Cell;
 
 use tailwater_shards::sync::Notify;
+
+/// A fall of the free space by one part in this many is reported.
+const SHRINKAGE_DIVISOR: u64 = 16;
 
 /// One shard's disk space budget.
 pub(crate) struct DiskBudget {
@@ -17,6 +24,12 @@ pub(crate) struct DiskBudget {
     shards: u64,
     /// The bytes that appends may use until the next sample.
     left: Cell<u64>,
+    /// The bytes beyond `left` that appends may use while an eviction is expected.
+    overdraft: Cell<u64>,
+    /// The most free bytes above the reserve since `space_shrunk` was last notified.
+    spare_max: Cell<u64>,
+    /// Notified when the free space has shrunk noticeably, or the disk has become full.
+    pub(crate) space_shrunk: Notify,
     /// Remaining budget below which a new free space sample is requested; 0 once it has been
     /// requested.
     refresh_below: Cell<u64>,
@@ -30,17 +43,32 @@ impl DiskBudget {
         Self {
             shards: u64::from(shards.max(1)),
             left: Cell::new(u64::MAX),
+            overdraft: Cell::new(0),
+            spare_max: Cell::new(u64::MAX),
+            space_shrunk: Notify::new(),
             refresh_below: Cell::new(0),
             refresh_requested: Notify::new(),
         }
     }
 
-    /// Recomputes the budget from `spare`, the free bytes above the reserve. Subtracts the shard's
+    /// Recomputes the budget from a sample of the `free` bytes. Subtracts `unflushed`, the shard's
     /// accepted bytes that still need space in their segments.
-    pub(crate) fn refresh(&self, spare: u64, unflushed: u64) {
-        let left = (spare / self.shards).saturating_sub(unflushed);
+    pub(crate) fn refresh(&self, free: u64, reserve: u64, unflushed: u64) {
+        let share_above =
+            |floor: u64| (free.saturating_sub(floor) / self.shards).saturating_sub(unflushed);
+        let left = share_above(reserve);
         self.left.set(left);
-        self.refresh_below.set(left / 2);
+        self.overdraft.set(share_above(reserve / 2) - left);
+        self.refresh_below.set(left - left / 4);
+
+        let spare = free.saturating_sub(reserve);
+        let spare_max = self.spare_max.get().max(spare);
+        if spare < spare_max - spare_max / SHRINKAGE_DIVISOR {
+            self.spare_max.set(spare);
+            self.space_shrunk.notify_one();
+        } else {
+            self.spare_max.set(spare_max);
+        }
     }
 
     /// Returns the bytes that appends may use until the next sample.
@@ -58,6 +86,18 @@ impl DiskBudget {
             self.refresh_below.set(0);
             self.refresh_requested.notify_one();
         }
+        true
+    }
+
+    /// Reserves space for an append from the rest of the budget and the overdraft. Returns `false`
+    /// if both together are insufficient.
+    pub(crate) fn overdraw(&self, bytes: u64) -> bool {
+        let allowed = self.left.get().saturating_add(self.overdraft.get());
+        let Some(rest) = allowed.checked_sub(bytes) else {
+            return false;
+        };
+        self.left.set(0);
+        self.overdraft.set(rest);
         true
     }
 
@@ -79,13 +119,27 @@ mod tests {
             budget.take(1 << 40),
             "budget is unlimited before the first sample"
         );
-        budget.refresh(1000, 100);
+        budget.refresh(1500, 500, 100);
         assert!(budget.take(200));
-        assert!(budget.take(1), "just above and just below half");
+        assert!(budget.take(1));
         assert!(!budget.try_take_optional(100));
         assert!(budget.try_take_optional(20));
         assert!(!budget.take(200));
         assert!(budget.take(179));
         assert!(!budget.take(1));
+    }
+
+    #[test]
+    fn overdraft_leaves_half_of_the_reserve() {
+        let budget = DiskBudget::new(2);
+        budget.refresh(1200, 1000, 0);
+        assert!(!budget.take(300));
+        assert!(budget.overdraw(300));
+        assert!(!budget.take(1));
+        assert!(!budget.overdraw(51));
+        assert!(budget.overdraw(50));
+
+        budget.refresh(500, 1000, 0);
+        assert!(!budget.overdraw(1));
     }
 }

@@ -42,6 +42,7 @@ mod deletion;
 mod deque;
 mod dir_meta;
 mod disk_budget;
+mod disk_space;
 mod encryption;
 mod error;
 mod file_header;
@@ -69,13 +70,14 @@ mod wal;
 
 pub use config::{Compaction, LogConfig, StorageConfig};
 pub use dir_meta::{CLUSTER_DIR_NAME, LOCK_NAME, SECURE_DIR_NAME, STAGING_DIR_NAME};
+pub use disk_space::SpaceDemand;
 pub use encryption::{check_keys, rotate_keys};
 pub use error::{Corrupt, MetadataDecodeError, ReadError, StorageError};
 pub use ids::{Generation, Timeline, TopicPartition, owner};
 pub use log::{
     AbortedTransaction, Appended, BatchSummary, CompactionPause, CopyLag, Durability, EpochEnd,
-    EpochStart, LocalRetention, Log, LogObserver, Prefetch, Read, RecoveredProducers,
-    RemoteSummary, ScanStep, TimestampHit, UploadBacklog,
+    EpochStart, EvictableSegment, LocalRetention, LocalUsage, Log, LogObserver, Prefetch, Read,
+    RecoveredProducers, RemoteSummary, ScanStep, TimestampHit, UploadBacklog,
 };
 pub use log_move::MovedLog;
 pub use offsets::{DurableOffset, LogEndOffset, WrittenOffset};

@@ -18,7 +18,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use tailwater_shards::sync::{Notify, Permit, Semaphore};
-use tailwater_shards::{Task, WriteDemand, configure_devices, dir, now, spawn, timeout};
+use tailwater_shards::{
+    Counter, Task, WriteDemand, configure_devices, count, dir, now, spawn, timeout,
+};
 use uuid::Uuid;
 
 use crate::bypass::Bypass;
@@ -73,6 +75,11 @@ pub(crate) struct StorageShard {
     pub(crate) logs: RefCell<BTreeMap<TopicPartition, Log>>,
     /// Whether free disk space is below the reserve. Set with [`StorageShard::set_full`].
     full: Cell<bool>,
+    /// Whether the broker expects to free space, so that appends to a full disk wait instead of
+    /// being rejected.
+    pub(crate) is_eviction_expected: Cell<bool>,
+    /// Notified when appends may no longer have to wait for an eviction.
+    pub(crate) eviction_wait_ended: Notify,
     /// Disk space that appends may use until free space is next sampled.
     pub(crate) disk_budget: DiskBudget,
     /// Logs with enough unflushed data to need a segment flush.
@@ -227,6 +234,21 @@ impl StorageShard {
         self.full.get()
     }
 
+    /// Returns whether the disk is full, and no eviction is expected to change that.
+    pub(crate) fn rejects_appends(&self) -> bool {
+        self.is_full() && !self.is_eviction_expected.get()
+    }
+
+    /// Returns whether the disk is full, and an eviction is expected to change that.
+    pub(crate) fn awaits_eviction(&self) -> bool {
+        self.is_full() && self.is_eviction_expected.get()
+    }
+
+    /// Returns the bytes of all logs that are in the WAL, but not yet in their segment files.
+    pub(crate) fn unflushed_bytes(&self) -> u64 {
+        self.logs.borrow().values().map(Log::unflushed).sum()
+    }
+
     /// Starts the cleaner task if it is not running yet.
     pub(crate) fn ensure_cleaner_started(self: &Rc<Self>) {
         let mut task = self.cleaner.task.borrow_mut();
@@ -235,13 +257,19 @@ impl StorageShard {
         }
     }
 
-    /// Sets whether appends are rejected for lack of disk space. When the disk becomes full, tasks
+    /// Sets whether the disk lacks space for further appends. When the disk becomes full, tasks
     /// waiting to append are woken, and accepted appends stop waiting for a WAL file that may never
     /// be created.
     pub(crate) fn set_full(&self, full: bool) {
-        self.full.set(full);
+        let was_full = self.full.replace(full);
         if full {
             self.wal.admit_pending();
+        }
+
+        if full && !was_full {
+            self.disk_budget.space_shrunk.notify_one();
+        } else if was_full && !full {
+            self.eviction_wait_ended.notify_all();
         }
     }
 }
@@ -338,6 +366,8 @@ impl Storage {
             join_memory: Semaphore::new(JOIN_BYTES_MAX),
             logs: RefCell::default(),
             full: Cell::new(false),
+            is_eviction_expected: Cell::new(false),
+            eviction_wait_ended: Notify::new(),
             disk_budget: DiskBudget::new(recovered.handoff.shards()),
             needs_segment_flush: RefCell::default(),
             trim_wanted: RefCell::default(),
@@ -508,19 +538,27 @@ impl Storage {
     }
 
     /// Waits until the queue of appends not yet in a WAL batch is below its limit. Await this
-    /// before appending; it blocks only when the WAL is full or slow. It does not wait on a full
-    /// disk, because appends are rejected then.
+    /// before appending; it blocks only when the WAL is full or slow. On a full disk it waits
+    /// only [for an eviction](Self::set_eviction_expected), because appends are otherwise rejected.
     pub async fn wait_for_capacity(&self) {
-        self.shared
-            .wal
-            .wait_for_capacity(|| self.shared.is_full())
-            .await;
+        let shared = &self.shared;
+        loop {
+            shared.wal.wait_for_capacity(|| shared.is_full()).await;
+            if !shared.awaits_eviction() || shared.stopping.get() {
+                return;
+            }
+            count(Counter::RemoteEvictionWaits);
+            shared.eviction_wait_ended.notified().await;
+        }
     }
 
     /// Returns whether [`Self::wait_for_capacity`] would return immediately.
     #[must_use]
     pub fn has_capacity(&self) -> bool {
-        !self.shared.wal.is_pending_full() || self.shared.is_full()
+        if self.shared.is_full() {
+            return self.shared.rejects_appends();
+        }
+        !self.shared.wal.is_pending_full()
     }
 
     /// Returns whether appends of `bytes` in total to `partitions` may proceed without
@@ -535,6 +573,7 @@ impl Storage {
         let shared = &self.shared;
         let logs = self.shared.logs.borrow();
         bytes < shared.bypass.bytes_min
+            && !shared.awaits_eviction()
             && shared.wal.may_overtake_bypass(bytes)
             && !partitions.any(|tp| logs.get(&tp).is_some_and(Log::is_bypassing_wal))
     }
@@ -559,11 +598,11 @@ impl Storage {
         self.shared.wal.stall().max(self.shared.bypass.stall())
     }
 
-    /// Returns whether free disk space is below the reserve. Appends are then rejected, but reads
-    /// and deletions continue.
+    /// Returns whether free disk space is below the reserve, and no eviction is expected. Appends
+    /// are then rejected, but reads and deletions continue.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.shared.is_full()
+        self.shared.rejects_appends()
     }
 
     /// Waits until everything appended so far is durable, including write-cached records.
@@ -599,6 +638,7 @@ impl Storage {
 
         // Stop the background tasks.
         shared.stop.notify_all();
+        shared.eviction_wait_ended.notify_all();
         shared.wal.signals.needs_segment_flush.notify_all();
         let mut tasks: VecDeque<_> = self.tasks.borrow_mut().drain(..).collect();
         tasks.extend(shared.cleaner.task.borrow_mut().take());

@@ -26,8 +26,9 @@ use std::rc::Rc;
 
 use futures_util::future::{Either, select};
 use tailwater_metadata::{MetadataError, MetadataImage, Topic};
+use tailwater_partition::PartitionError;
 use tailwater_shards::{Counter, Instant, count_many, now};
-use tailwater_storage::TopicPartition;
+use tailwater_storage::{StorageError, TopicPartition};
 
 use super::delayed_fetch::{build_response, read_until_complete};
 use super::read::{ReadOutcome, ReadResults};
@@ -306,6 +307,17 @@ impl Broker {
             let _blocked = self.inner.load_meter.begin_wal_wait();
             storage.wait_for_capacity().await;
         }
+    }
+
+    /// Checks that a follower's append would not have to wait for an eviction.
+    ///
+    /// # Errors
+    /// The error of an append to a full disk.
+    pub fn check_disk_space(&self) -> Result<(), PartitionError> {
+        if self.inner.storage.awaits_eviction() {
+            return Err(StorageError::DiskFull.into());
+        }
+        Ok(())
     }
 
     /// Returns whether appends are rejected because the disk is nearly full.

@@ -6,6 +6,7 @@
 //!   uploaded segments are listed in its *manifest*, an object in the bucket.
 //! - `diskless` runs the *journal*, the objects to which a shard writes the newest batches of its
 //!   diskless partitions. It also loads such a partition from the bucket for a new leader.
+//! - `eviction` frees the disk space of tiered partitions when the disk runs short.
 //! - `journal_sweep` deletes old journal objects, and `journal_marks` records in the metadata what
 //!   the journal has committed.
 //! - `bucket_replica` copies other brokers' diskless partitions for the consumers in this rack.
@@ -30,6 +31,7 @@ pub(crate) mod bucket_replica;
 mod claim;
 mod compaction_hold;
 mod diskless;
+pub(crate) mod eviction;
 mod journal_marks;
 mod journal_sweep;
 pub(crate) mod journal_views;
@@ -74,6 +76,7 @@ pub(crate) struct RemoteStorage {
     compaction_holds: compaction_hold::CompactionHolds,
     access_probe: access_probe::AccessProbe,
     diskless: diskless::DisklessState,
+    eviction: eviction::EvictionShard,
     pub(crate) diskless_quota: DisklessQuota,
     /// Ends the backup task's pause.
     backup_due: Notify,
@@ -85,6 +88,7 @@ impl RemoteStorage {
     pub(crate) fn new(config: RemoteConfig) -> Self {
         Self {
             diskless: diskless::DisklessState::default(),
+            eviction: eviction::EvictionShard::default(),
             diskless_quota: DisklessQuota::new(config.journal_bytes_max()),
             access_probe: access_probe::AccessProbe::default(),
             backup_due: Notify::new(),
@@ -114,6 +118,7 @@ pub(crate) fn start(broker: &Rc<BrokerShard>) {
 
     let interval = task_interval(config);
     log_manager::start(broker, interval);
+    eviction::start(broker);
     if broker.is_cluster_node {
         // On a standalone broker, `startup_check` starts the backup task.
         backup::start(broker, interval);

@@ -18,7 +18,8 @@ use tailwater_broker::link::{LinkPeers, LinkQuery, LinkReport};
 use tailwater_broker::metrics::{LagQuery, PartitionLag};
 use tailwater_broker::share::{ShareChannel, ShareLane};
 use tailwater_broker::{
-    Broker, PeerCallError, SchemaLogChunk, SchemaLogClient, SchemaLogRead, WeakBroker,
+    Broker, PeerCallError, SchemaLogChunk, SchemaLogClient, SchemaLogRead, UploadClient,
+    UploadRequest, UploadResponse, WeakBroker,
 };
 use tailwater_client::Runtime;
 use tailwater_client_shards::OnShard;
@@ -37,6 +38,7 @@ enum Lane {
     SchemaLog,
     ConsumerLag,
     Load,
+    Upload,
 }
 
 impl Lane {
@@ -47,7 +49,7 @@ impl Lane {
             Self::Share(_) => Duration::from_secs(6),
             // The broker that collects the reports gives up earlier.
             Self::Link => Duration::from_secs(30),
-            Self::SchemaLog | Self::ConsumerLag => Duration::from_secs(2),
+            Self::SchemaLog | Self::ConsumerLag | Self::Upload => Duration::from_secs(2),
             Self::Load => LOAD_REPORT_TIMEOUT,
         }
     }
@@ -84,11 +86,13 @@ impl PeerClients {
         }
     }
 
-    /// Lets `broker` call other nodes for share groups, links and schema IDs. Call this once.
+    /// Lets `broker` call other nodes for share groups, links, uploads and schema IDs. Call this
+    /// once.
     pub fn attach(broker: &Broker, connector: PeerConnector) {
         let clients = Self::new(broker, connector);
         broker.set_share_channel(Box::new(clients.clone()));
         broker.set_link_peers(Box::new(clients.clone()));
+        broker.set_upload_client(Box::new(clients.clone()));
         broker.set_schema_log_client(Rc::new(clients));
     }
 
@@ -212,6 +216,22 @@ impl LinkPeers for PeerClients {
             let sent = self.send(node_id, Lane::Link, RequestBody::Link(query), &[]);
             match sent.await?.header {
                 PeerResponse::Link(report) => Ok(*report),
+                _ => Err(PeerError::UnexpectedResponse.into()),
+            }
+        })
+    }
+}
+
+impl UploadClient for PeerClients {
+    fn request_uploads(
+        &self,
+        node_id: i32,
+        request: UploadRequest,
+    ) -> LocalBoxFuture<'_, Result<UploadResponse, PeerCallError>> {
+        Box::pin(async move {
+            let sent = self.send(node_id, Lane::Upload, RequestBody::Upload(request), &[]);
+            match sent.await?.header {
+                PeerResponse::Upload(response) => Ok(response),
                 _ => Err(PeerError::UnexpectedResponse.into()),
             }
         })

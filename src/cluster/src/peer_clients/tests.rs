@@ -13,13 +13,14 @@ use crate::StorageSettings;
 use crate::replica_fetcher::tests::harness::{FOLLOWER, LEADER, Leader, simulate};
 use crate::rpc::PeerIdentity;
 
-const LANES: [Lane; 6] = [
+const LANES: [Lane; 7] = [
     Lane::Share(ShareLane::State),
     Lane::Share(ShareLane::Status),
     Lane::Link,
     Lane::SchemaLog,
     Lane::ConsumerLag,
     Lane::Load,
+    Lane::Upload,
 ];
 
 /// The way in which the peer treats a call.
@@ -106,6 +107,7 @@ fn response_to(request: &RequestBody) -> PeerResponse {
         RequestBody::SchemaLog(_) => PeerResponse::SchemaLog(None),
         RequestBody::ConsumerLag(_) => PeerResponse::ConsumerLag(Vec::new()),
         RequestBody::Load => PeerResponse::Load(LoadReport::default()),
+        RequestBody::Upload(_) => PeerResponse::Upload(UploadResponse::default()),
         other => panic!("no lane sends {other:?}"),
     }
 }
@@ -131,6 +133,10 @@ async fn call(clients: &PeerClients, node_id: i32, lane: Lane) -> bool {
         Lane::ConsumerLag => {
             let lags = clients.partition_lags(node_id, &[], Duration::ZERO);
             lags.await.is_ok()
+        }
+        Lane::Upload => {
+            let response = clients.request_uploads(node_id, UploadRequest::default());
+            response.await.is_ok()
         }
         Lane::Load => clients.load_report(node_id).await.is_ok(),
     }

@@ -404,6 +404,9 @@ impl Quorum {
                 let report = Box::pin(broker.handle_link_query(query)).await;
                 PeerResponse::Link(Box::new(report))
             }
+            RequestBody::Upload(request) => {
+                PeerResponse::Upload(Box::pin(broker.handle_upload_request(request)).await?)
+            }
             RequestBody::Share => {
                 return Ok(Message {
                     header: PeerResponse::Share,

@@ -606,6 +606,15 @@ impl Fetcher {
     ) -> Result<(), FetchError> {
         let partition = &replica.partition;
         let tp = replica.partition.tp();
+
+        // A replica that lacks the space to catch up skips the records that have been uploaded.
+        let action = match action {
+            Action::Append { leader, .. } if partition.take_attach_request() => Action::Attach {
+                log_start: leader.log_start,
+            },
+            action => action,
+        };
+
         let truncation = match action {
             Action::Append {
                 leader,

@@ -188,6 +188,12 @@ impl Replica {
                 self.leader.set(Some(leader));
             }
 
+            // A replica that is catching up does not wait for an eviction. It may be the one that
+            // must free its log, by attaching, which it does between two fetches.
+            if !is_in_sync {
+                broker.check_disk_space()?;
+            }
+
             // The replica may be removed or get a new leader during any of the waits above and
             // below.
             broker
@@ -231,8 +237,8 @@ impl Replica {
     }
 
     /// Replaces the log by the records in tiered storage, after the leader has responded with
-    /// `OFFSET_MOVED_TO_TIERED_STORAGE`. Fetching then continues at their end. Not cancellation
-    /// safe.
+    /// `OFFSET_MOVED_TO_TIERED_STORAGE` or to free disk space. Fetching then continues at their
+    /// end. Not cancellation safe.
     pub(super) async fn attach(
         &self,
         shared: &Shared,
@@ -241,6 +247,7 @@ impl Replica {
         let bucket = shared.broker.bucket().ok_or(FetchError::NoRemoteStorage)?;
         let _permit = shared.attaches.acquire(1).await;
         self.leader.set(None);
+        self.partition.sync().await?;
         self.check_current()?;
         Ok(Box::pin(self.partition.attach_as_follower(&bucket, leader_log_start)).await?)
     }

@@ -47,17 +47,18 @@ impl FollowerTiering {
 
         // Read the manifest only if it could let this replica delete something.
         let is_due = match partition.tiering_mode() {
-            TieringMode::Copy => {
+            TieringMode::Copy | TieringMode::Retain => {
                 let stable_end = partition.last_stable_offset().0;
                 let retention = partition.local_retention();
                 let retained_from =
                     log.locally_retained_from(retention, stable_end, wall_clock_ms());
                 retained_from > log.local_log_start()
             }
-            TieringMode::Retain => false,
             TieringMode::Delete | TieringMode::Compacted => log.has_remote_only_records(),
         };
-        if !is_due || self.next_check.is_some_and(|at| now() < at) {
+        let is_backing_off = self.next_check.is_some_and(|at| now() < at);
+        let is_short_of_space = partition.pending_space_request().is_some();
+        if (!is_due || is_backing_off) && !is_short_of_space {
             return Ok(());
         }
 
@@ -135,6 +136,13 @@ async fn follow_manifest(partition: &Partition, bucket: &Bucket) -> Result<(), T
             ..summary_of(&manifest)
         });
         partition.apply_local_retention().await?;
+    }
+
+    // The records that this replica must free may be part of a remote segment that ends beyond its
+    // log. It could never record that segment without first copying the rest.
+    let is_overtaken = manifest.end_offset() > log.log_end_offset().0;
+    if is_of_current_leader && is_overtaken && log.pending_upload().is_some() {
+        partition.eviction.is_attach_due.set(true);
     }
     Ok(())
 }

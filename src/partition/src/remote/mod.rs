@@ -24,6 +24,7 @@
 //! - `takeover` replaces `election` and `reconcile` for a diskless partition.
 //! - `follower` deletes the local segments that the leader has uploaded.
 //! - `bucket_copy` does the same for a copy of a diskless partition in another rack.
+//! - `eviction` frees local segments early when the disk is short of space.
 //! - `upload` copies a range of the log to the bucket.
 //! - `attach` replaces the log with the remote records.
 //! - `producers` loads the producer state that `upload` and `attach` need.
@@ -41,6 +42,7 @@ mod attach;
 mod batch_headers;
 mod bucket_copy;
 mod election;
+mod eviction;
 mod follower;
 mod fork;
 mod leader;
@@ -56,6 +58,7 @@ use tailwater_storage::{
 };
 use tailwater_tiered::{Bucket, Manifest, RemoteError};
 
+pub(crate) use self::eviction::EvictionState;
 pub use self::follower::FollowerTiering;
 pub use self::fork::batches_differ;
 pub use self::leader::LeaderTiering;
@@ -301,7 +304,13 @@ impl Partition {
         self.log().upload_due_ms(backlog, lag, wall_clock_ms())
     }
 
+    /// Returns the limits on the local segments. While uploads are paused there are none, and only
+    /// an eviction deletes a local copy.
     fn local_retention(&self) -> LocalRetention {
+        if self.tiering_mode() != TieringMode::Copy {
+            return LocalRetention { ms: -1, bytes: -1 };
+        }
+
         let topic = self.topic();
         LocalRetention {
             ms: topic.config.local_retention_ms,
@@ -309,9 +318,9 @@ impl Partition {
         }
     }
 
-    /// Deletes the expired local segments that the recorded manifest covers.
+    /// Deletes the expired and the evicted local segments that the recorded manifest covers.
     async fn apply_local_retention(&self) -> Result<(), TieringError> {
-        if self.tiering_mode() == TieringMode::Copy {
+        if self.is_tiered() {
             let retention = self.local_retention();
             self.log()
                 .apply_local_retention(retention, wall_clock_ms())

@@ -93,6 +93,7 @@ impl Partition {
                 replay(producers, &read, producer_expiration_ms).await;
             }
             upload.append(&read).await?;
+            self.eviction.count_uploaded(read.bytes as u64);
             if read.next >= upto {
                 break;
             }

@@ -177,7 +177,7 @@ impl Log {
         // Make every check before changing the log, because an append cannot be undone.
         let shared = self.shared()?;
         self.inner.health.check_writable()?;
-        if shared.is_full() {
+        if shared.rejects_appends() {
             return Err(disk_full(shared.config.in_memory_bytes));
         }
         if shared.wal.is_stopping() {
@@ -191,9 +191,11 @@ impl Log {
             });
         }
         let len = batch.len() as u64;
-        if !shared.disk_budget.take(len) {
+        if shared.is_full() || !shared.disk_budget.take(len) {
             shared.set_full(true);
-            return Err(disk_full(shared.config.in_memory_bytes));
+            if shared.rejects_appends() || !shared.disk_budget.overdraw(len) {
+                return Err(disk_full(shared.config.in_memory_bytes));
+            }
         }
 
         let span = self.assign_position(header, stamp, len, now_ms);

@@ -27,7 +27,9 @@ use std::cell::Cell;
 use tailwater_codec::DecodeError;
 use tailwater_codec::disk::{Reader, Writer};
 use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{Counter, count_many};
 
+use super::eviction::SpaceRequests;
 use super::segments::BoundedSegment;
 use super::{EpochStart, Log};
 use crate::checkpoint::checkpointer::checkpoint_with_retry;
@@ -141,6 +143,7 @@ pub(super) struct RemoteState {
     current: Cell<Option<RemoteCheckpoint>>,
     /// The local log start offset in the last durable checkpoint.
     durable_local_start: Cell<i64>,
+    pub(super) space_requests: Cell<Option<SpaceRequests>>,
 }
 
 impl Log {
@@ -248,7 +251,8 @@ impl Log {
     /// due for its upload, or `None` if `lag` still delays it.
     #[must_use]
     pub fn upload_due_ms(&self, backlog: UploadBacklog, lag: CopyLag, now_ms: i64) -> Option<i64> {
-        if lag.ms == 0 || lag.bytes == 0 {
+        let is_requested = backlog.first_end_offset <= self.space_requests().upload_below;
+        if lag.ms == 0 || lag.bytes == 0 || is_requested {
             return Some(backlog.since_ms);
         }
 
@@ -296,9 +300,9 @@ impl Log {
         segments.floor(offset).segment.map(Segment::newest_ms)
     }
 
-    /// Returns the local log start offset that `retention` calls for if the records below
-    /// `uploaded_end` are remote. Only closed segments whose records are durable and committed
-    /// expire.
+    /// Returns the local log start offset that `retention` and a pending eviction call for if the
+    /// records below `uploaded_end` are remote. Only closed segments whose records are durable and
+    /// committed expire.
     #[must_use]
     pub fn locally_retained_from(
         &self,
@@ -307,6 +311,7 @@ impl Log {
         now_ms: i64,
     ) -> i64 {
         let upto = uploaded_end.min(self.committed_end());
+        let evict_below = self.space_requests().evict_below;
         let segments = self.inner.segments.borrow();
 
         let mut from = self.local_log_start();
@@ -316,10 +321,9 @@ impl Log {
             if end <= from {
                 continue;
             }
-            if end > upto
-                || !segment.closed
-                || !retention.is_exceeded_by(segment, later_bytes, now_ms)
-            {
+            let has_expired =
+                end <= evict_below || retention.is_exceeded_by(segment, later_bytes, now_ms);
+            if end > upto || !segment.closed || !has_expired {
                 break;
             }
             from = end;
@@ -349,6 +353,8 @@ impl Log {
 
         // Make the new local log start offset durable before any file is deleted.
         let shared = self.shared()?;
+        let evicted_bytes = self.evicted_bytes_below(local_start);
+        count_many(Counter::RemoteEvictedBytes, evicted_bytes);
         let state = self.store_remote(RemoteCheckpoint {
             summary,
             local_start,
@@ -456,6 +462,7 @@ impl Log {
         if let Some(state) = self.inner.remote.get() {
             state.current.set(None);
             state.durable_local_start.set(0);
+            state.space_requests.set(None);
         }
     }
 }
