@@ -10,6 +10,8 @@ use tailwater_shards::{Counter, Counters};
 pub struct TieringStats {
     /// Segments uploaded.
     pub uploads: u64,
+    /// Bytes of local segments deleted for lack of disk space.
+    pub evicted_bytes: u64,
     /// Record bytes fetched from the bucket. Only records whose local copy is deleted are read
     /// there.
     pub remote_fetch_bytes: u64,
@@ -34,6 +36,7 @@ impl TieringStats {
         };
         Self {
             uploads: sum(Counter::RemoteSegmentsUploaded),
+            evicted_bytes: sum(Counter::RemoteEvictedBytes),
             remote_fetch_bytes: sum(Counter::RemoteFetchBytes),
             attaches: sum(Counter::RemoteReplicaAttaches),
             orphans_deleted: sum(Counter::RemoteOrphansDeleted),
@@ -59,6 +62,7 @@ impl TieringStats {
 impl AddAssign for TieringStats {
     fn add_assign(&mut self, other: Self) {
         self.uploads += other.uploads;
+        self.evicted_bytes += other.evicted_bytes;
         self.remote_fetch_bytes += other.remote_fetch_bytes;
         self.attaches += other.attaches;
         self.orphans_deleted += other.orphans_deleted;

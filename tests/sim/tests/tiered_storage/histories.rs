@@ -1,6 +1,7 @@
 //! Random histories with tiered storage and encryption. `tailwater-sim --mixed` runs many more.
 
-use tailwater_sim::cluster::run_history;
+use tailwater_shards::mutant::Mutant;
+use tailwater_sim::cluster::{run_full_disk_history, run_history};
 use tailwater_sim::{Features, Options, Stats, TieringStats, run};
 
 const STANDALONE_HISTORIES: u64 = 12;
@@ -76,6 +77,30 @@ fn all_properties_hold_in_a_diskless_cluster_history() {
         ..tiered(0)
     };
     run_history(0, features, None).unwrap_or_else(|report| panic!("{report}"));
+}
+
+#[test]
+fn all_properties_hold_while_disks_fill() {
+    for (seed, is_diskless) in [(1, true), (2, false)] {
+        let features = Features {
+            is_diskless,
+            ..tiered(seed)
+        };
+        let stats = run_full_disk_history(seed, features, None);
+        let stats = stats.unwrap_or_else(|report| panic!("{report}"));
+        assert!(stats.tiering.evicted_bytes > 0, "{stats:?}");
+    }
+}
+
+#[test]
+fn history_detects_a_partition_that_stays_unwritable() {
+    let features = Features {
+        is_diskless: true,
+        ..tiered(1)
+    };
+    let bug = Mutant::OnlyOwnPartitionsReconciled;
+    let report = run_full_disk_history(1, features, Some(bug)).unwrap_err();
+    assert!(report.contains("becomes writable"), "{report}");
 }
 
 #[test]

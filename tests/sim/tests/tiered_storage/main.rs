@@ -7,6 +7,7 @@ mod crashes;
 mod disaster_recovery;
 mod diskless;
 mod fixture;
+mod full_disks;
 mod histories;
 mod log_capture;
 mod log_manager;

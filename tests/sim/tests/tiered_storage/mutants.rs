@@ -7,7 +7,7 @@ use tailwater_shards::mutant::{self, Mutant};
 
 use crate::disaster_recovery::backups;
 use crate::diskless::{journals, losses, takeovers};
-use crate::{crashes, replication, topic_deletion};
+use crate::{crashes, full_disks, replication, topic_deletion};
 
 const OBJECTS_EXIST: &str = "the newest manifest names only existing objects";
 const HOLDS_COMMITTED: &str = "hold all committed records";
@@ -48,6 +48,15 @@ fn upload_order() {
         Mutant::UploadAboveStableOffset,
         replication::uncommitted_records_are_not_uploaded,
         "uploads stop at the high watermark",
+    );
+}
+
+#[test]
+fn reconciliation() {
+    assert_caught(
+        Mutant::OnlyOwnPartitionsReconciled,
+        full_disks::diskless_partition_leaves_the_disk_that_stays_full,
+        "to leave the full disk",
     );
 }
 

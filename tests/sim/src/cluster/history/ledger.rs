@@ -103,6 +103,10 @@ pub(super) struct Ledger {
     pub(super) cached_may_lose: bool,
     /// Whether the faults have ended. Each client then stops after its next successful operation.
     pub(super) is_ending: bool,
+    /// Whether the administrators must change nothing, so that the cluster is on its own.
+    pub(super) is_operator_away: bool,
+    /// The number of records that were created to probe whether partitions are writable.
+    pub(super) probes: u32,
     /// The running clients, each with its last error.
     pub(super) running: BTreeMap<String, Option<RequestError>>,
     /// The number of operations that succeeded.

@@ -8,9 +8,11 @@
 //! | `ledger` | what the clients were acknowledged and shown |
 //! | `nemesis` | the faults |
 //! | `operations` | the faults of operators and clouds, and their properties |
+//! | `disks` | the disks that fill, and the property that every partition becomes writable |
 //! | `placements` | the moves of partitions between shards |
 //! | `verify` | the properties that are checked at the end |
 
+mod disks;
 mod ledger;
 mod nemesis;
 mod operations;
@@ -31,7 +33,7 @@ use tailwater_shards::sim::DiskBackup;
 
 use self::ledger::Ledger;
 use self::placements::PlacementSchedule;
-use self::topics::CACHED;
+use self::topics::{CACHED, Tp};
 use super::fixture::panic_message;
 use super::{CLUSTER_PORT, ClusterSpec, Election, SimCluster, WAIT_MAX};
 use crate::choices::Rng;
@@ -72,10 +74,40 @@ pub fn run_history(
     features: Features,
     mutant: Option<Mutant>,
 ) -> Result<HistoryStats, String> {
+    run_with(seed, features, mutant, Run::inject_faults)
+}
+
+/// Like [`run_history`], with disks that fill as the only faults.
+///
+/// # Errors
+/// The report of the first violation.
+pub fn run_full_disk_history(
+    seed: u64,
+    features: Features,
+    mutant: Option<Mutant>,
+) -> Result<HistoryStats, String> {
+    run_with(seed, features, mutant, Run::inject_disk_faults)
+}
+
+/// Runs a history. `inject_faults` repairs its faults in the end, and returns their number.
+fn run_with(
+    seed: u64,
+    features: Features,
+    mutant: Option<Mutant>,
+    inject_faults: fn(&mut Run) -> u64,
+) -> Result<HistoryStats, String> {
     mutant::set(mutant);
-    let result = catch_unwind(AssertUnwindSafe(|| Run::new(seed, features).run()));
+    let run = || Run::new(seed, features).run(inject_faults);
+    let result = catch_unwind(AssertUnwindSafe(run));
     mutant::set(None);
     result.map_err(|payload| panic_message(&*payload))
+}
+
+/// Returns whether only an unclean election can give a partition a leader.
+fn has_no_candidate(cluster: &SimCluster, tp: Tp) -> bool {
+    cluster.partition_state(tp.0, tp.1).is_some_and(|state| {
+        state.isr.is_empty() && state.elr.is_empty() && state.last_known_leader == NO_LEADER
+    })
 }
 
 /// A history in progress.
@@ -159,7 +191,7 @@ impl Run {
         }
     }
 
-    fn run(mut self) -> HistoryStats {
+    fn run(mut self, inject_faults: fn(&mut Self) -> u64) -> HistoryStats {
         self.cluster.start_all();
         self.cluster.wait_until_ready();
         topics::create(&mut self.cluster, &mut self.rng, self.features);
@@ -176,9 +208,10 @@ impl Run {
                 ledger.borrow().running
             ));
         }
-        let faults = self.inject_faults();
+        let faults = inject_faults(&mut self);
         self.cluster.note("the faults have ended");
         self.check_disks_are_encrypted();
+        self.check_all_partitions_become_writable(None);
         self.wait_until_recovered();
         ledger.borrow_mut().is_ending = true;
         if !self.wait_restarting(|_| ledger.borrow().running.is_empty()) {
@@ -294,11 +327,7 @@ impl Run {
         // cached records.
         let is_damaged = self.damaged.is_some();
         let needs_election = |cluster: &SimCluster| {
-            let state = cluster.partition_state(CACHED.0, CACHED.1);
-            let has_no_candidate = state.is_some_and(|of| {
-                of.isr.is_empty() && of.elr.is_empty() && of.last_known_leader == NO_LEADER
-            });
-            is_damaged && has_no_candidate && cluster.are_all_ready()
+            is_damaged && has_no_candidate(cluster, CACHED) && cluster.are_all_ready()
         };
         while self.wait_restarting(|cluster| is_stable(cluster) || needs_election(cluster)) {
             if is_stable(&self.cluster) {

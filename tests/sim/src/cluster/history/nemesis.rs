@@ -34,6 +34,10 @@ enum Fault {
     Stall,
     StallAll,
     FillDisk,
+    /// All disks are so small that the clients fill them.
+    ShrinkDisks,
+    /// All disks fill, and all but one are freed.
+    FillAllDisks,
     Corrupt,
     Wipe,
     ClockOffset,
@@ -50,7 +54,7 @@ enum Fault {
     ChangeVoters,
 }
 
-const FAULTS: [Fault; 30] = {
+const FAULTS: [Fault; 32] = {
     use Fault::*;
     [
         Kill,
@@ -71,6 +75,8 @@ const FAULTS: [Fault; 30] = {
         Stall,
         StallAll,
         FillDisk,
+        ShrinkDisks,
+        FillAllDisks,
         Corrupt,
         Wipe,
         ClockOffset,
@@ -196,6 +202,8 @@ impl Run {
                 cluster.allow_exit(node, true);
                 cluster.fill_disk(node, self.rng.pick(&[0, 64 << 10, 900 << 10]));
             }
+            Fault::ShrinkDisks => self.shrink_disks(),
+            Fault::FillAllDisks => self.fill_all_disks(node),
             Fault::Corrupt
             | Fault::Wipe
             | Fault::ReadError

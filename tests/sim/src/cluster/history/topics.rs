@@ -35,9 +35,11 @@ pub(super) fn tiered_configs(
     if cluster.bucket.is_none() {
         return Vec::new();
     }
+    // With -2, which is the default, only a lack of disk space deletes a local segment.
+    let local_bytes = rng.pick(&["0", "1", "20000", "-2"]);
     vec![
         ("remote.storage.enable", "true"),
-        ("local.retention.bytes", rng.pick(&["0", "1", "20000"])),
+        ("local.retention.bytes", local_bytes),
     ]
 }
 

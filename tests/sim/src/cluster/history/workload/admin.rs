@@ -43,6 +43,9 @@ async fn delete_records(context: &mut Context) -> Outcome {
 impl Workload for Admin {
     async fn step(&mut self, context: &mut Context) -> Outcome {
         sleep(Duration::from_millis(context.rng.below(300))).await;
+        if context.ledger().is_operator_away {
+            return Ok(());
+        }
         let node = context.client.any_node();
         let replicas = pick_replicas(&mut context.rng, &self.nodes);
         let tp = if context.rng.one_in(3) {

@@ -33,6 +33,9 @@ pub(super) struct TieringAdmin;
 impl Workload for TieringAdmin {
     async fn step(&mut self, context: &mut Context) -> Outcome {
         sleep(Duration::from_millis(context.rng.pick(&[0, 300, 1_000]))).await;
+        if context.ledger().is_operator_away {
+            return Ok(());
+        }
         let (topic, configs): (_, &[_]) = match context.rng.below(8) {
             0..4 if context.features.is_diskless => return Ok(()),
             0 => (
