@@ -147,7 +147,7 @@ pub fn authorization(credentials: &SaslCredentials) -> Option<Secret> {
             format!("Basic {}", base64(pair.as_bytes()))
         }
         OAuthBearer(Secret(token)) => format!("Bearer {token}"),
-        SaltedScram { .. } => return None,
+        SaltedScram { .. } | SaslCredentials::MskIam(_) => return None,
     }))
 }
 
