@@ -14,8 +14,9 @@
 //! ```
 //!
 //! A bucket replica is only a cache, and nothing repairs it. It is closed when its partition
-//! changes, when it cannot keep up, and when nobody reads it. Its consumers are then sent back to
-//! the leader, and the next fetch that the leader redirects opens a new one.
+//! changes, when it cannot keep up, when the disk is short of space, and when nobody reads it. Its
+//! consumers are then sent back to the leader, and the next fetch that the leader redirects opens a
+//! new one.
 //!
 //! # Invariants
 //!
@@ -53,6 +54,8 @@ use crate::broker::BrokerShard;
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// The time without a fetch after which a replica is closed.
 const IDLE_TIME_MAX: Duration = Duration::from_mins(2);
+/// The time for which no replica is opened after they were closed to free disk space.
+const EVICTION_PAUSE: Duration = Duration::from_mins(1);
 /// The most partitions whose manifests a task loads concurrently.
 const CONCURRENT_MANIFESTS_MAX: usize = 32;
 /// The number of checks for a new manifest among which one lists the manifests. The others only ask
@@ -118,6 +121,8 @@ pub(crate) struct BucketReplicas {
     unloaded: PartitionQueue,
     tails: JournalTails,
     has_started_tasks: Cell<bool>,
+    /// When the replicas were last closed to free disk space.
+    evicted_at: Cell<Option<Instant>>,
     /// The readers, with the metadata version from which they were computed.
     readers: RefCell<Option<(u64, Rc<BucketReaders>)>>,
 }
@@ -141,6 +146,13 @@ impl BucketReplicas {
         for replica in self.all() {
             self.close(replica.partition.tp());
         }
+    }
+
+    /// Returns the size of the replicas' local logs.
+    pub(super) fn size_bytes(&self) -> u64 {
+        let open = self.open.borrow();
+        let sizes = open.values().map(|replica| replica.partition.size_bytes());
+        sizes.sum()
     }
 
     fn all(&self) -> Vec<Rc<BucketReplica>> {
@@ -193,7 +205,17 @@ impl BrokerShard {
         let is_chosen = image
             .topic_by_id(tp.topic)
             .is_some_and(|topic| readers.of(topic, tp.partition).contains(&self.broker_id()));
-        is_chosen && !self.storage.is_full()
+        let evicted_at = self.bucket_replicas.evicted_at.get();
+        let was_evicted = evicted_at.is_some_and(|at| at.elapsed() < EVICTION_PAUSE);
+        is_chosen && !was_evicted && !self.storage.is_full()
+    }
+
+    /// Closes all bucket replicas to free their disk space, and opens none for a while.
+    pub(super) fn evict_bucket_replicas(self: &Rc<Self>) {
+        let replicas = &self.bucket_replicas;
+        replicas.evicted_at.set(Some(now()));
+        count_many(Counter::RemoteEvictedBytes, replicas.size_bytes());
+        self.close_bucket_replicas(&replicas.all());
     }
 
     /// Returns the bucket replica that serves a consumer's fetch, and opens it if necessary.

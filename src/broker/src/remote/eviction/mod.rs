@@ -188,6 +188,7 @@ impl Evictor {
                     survey.partitions.push((partition.tp(), usage));
                 }
             }
+            survey.bucket_replica_bytes = broker.bucket_replicas.size_bytes();
             survey.demands.push(broker.storage.space_demand());
             survey.is_bucket_failing = broker.is_remote_halted()
                 || broker
@@ -206,6 +207,7 @@ impl Evictor {
         {
             survey.demands.extend(of_shard.demands);
             survey.partitions.extend(of_shard.partitions);
+            survey.bucket_replica_bytes += of_shard.bucket_replica_bytes;
             survey.uploaded_bytes += of_shard.uploaded_bytes;
             survey.is_bucket_failing |= of_shard.is_bucket_failing;
         }
@@ -219,7 +221,7 @@ impl Evictor {
     /// Returns whether appends that find the disk full should wait instead of being rejected.
     fn expects_eviction(&mut self, survey: &Survey, has_progress: bool) -> bool {
         // A disk that has just become full gets a whole period, unless the bucket is known to fail.
-        let can_free_space = !survey.partitions.is_empty();
+        let can_free_space = !survey.partitions.is_empty() || survey.bucket_replica_bytes > 0;
         let has_become_full = survey.is_out_of_space() && !self.was_out_of_space;
         let is_starting =
             self.broker.backup.borrow().is_none() && self.started.elapsed() < STARTUP_TIME_MAX;

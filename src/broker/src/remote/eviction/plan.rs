@@ -9,6 +9,9 @@
 //!
 //! Segments that an earlier plan has chosen are not usable space. A partition that cannot comply,
 //! such as one with an open transaction, therefore does not keep the others from being chosen.
+//!
+//! The copies of other brokers' diskless partitions (*bucket replicas*) can be freed only as a
+//! whole. They are closed once they are larger than the free and the evictable space together.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -31,6 +34,8 @@ pub(super) struct Survey {
     pub(super) demands: Vec<SpaceDemand>,
     /// The tiered partitions that have local records.
     pub(super) partitions: Vec<(TopicPartition, LocalUsage)>,
+    /// The size of the bucket replicas.
+    pub(super) bucket_replica_bytes: u64,
     /// The bytes that the tiered partitions have uploaded so far.
     pub(super) uploaded_bytes: u64,
     /// Whether a request to the bucket has failed recently, or uploads are halted.
@@ -44,6 +49,7 @@ pub(super) struct Plan {
     pub(super) evictions: BTreeMap<TopicPartition, i64>,
     /// The partitions that upload all their records.
     pub(super) uploads: Vec<TopicPartition>,
+    pub(super) closes_bucket_replicas: bool,
     pub(super) eviction_bytes: u64,
     pub(super) upload_bytes: u64,
 }
@@ -78,6 +84,10 @@ impl Survey {
         if unuploaded_bytes > usable_bytes / UNUPLOADED_MAX_DIVISOR {
             let excess_bytes = unuploaded_bytes - usable_bytes / UNUPLOADED_TARGET_DIVISOR;
             self.upload_largest(excess_bytes, &mut plan);
+        }
+        if self.bucket_replica_bytes > free_bytes + evictable_bytes {
+            plan.closes_bucket_replicas = true;
+            plan.eviction_bytes += self.bucket_replica_bytes;
         }
         plan
     }

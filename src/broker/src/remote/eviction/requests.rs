@@ -136,6 +136,10 @@ fn start_uploads(
 
 /// Makes the requests of `plan` that concern this shard, and follows up on all that are pending.
 pub(super) async fn apply(broker: &Rc<BrokerShard>, plan: &Plan) {
+    if plan.closes_bucket_replicas {
+        broker.evict_bucket_replicas();
+    }
+
     let mut work = YieldBudget::default();
     let find = |tp: &TopicPartition| broker.partitions.borrow().find(*tp).ok();
     for (tp, offset) in &plan.evictions {
