@@ -17,7 +17,7 @@ use tailwater_terminal::Usage;
 
 use crate::NoResponse;
 
-/// Timeout of one request.
+/// Timeout of one request, unless the Kafka client's is shorter.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The environment variable that holds the admin API token, or a reference to the token such as
 /// `file:PATH`.
@@ -93,13 +93,12 @@ impl AdminApiClient {
             .map(|source| credentials::secret(&source))
             .transpose()?;
         let tls = self.kafka.as_ref().and_then(|kafka| kafka.tls.clone());
-        let requested = tailwater_client::security::http::get(
-            &address,
-            &path,
-            token.as_ref(),
-            tls,
-            REQUEST_TIMEOUT,
-        );
+        let timeout = match &self.kafka {
+            Some(kafka) => kafka.request_timeout.min(REQUEST_TIMEOUT),
+            None => REQUEST_TIMEOUT,
+        };
+        let requested =
+            tailwater_client::security::http::get(&address, &path, token.as_ref(), tls, timeout);
 
         let TextResponse { status, body: text } = requested.map_err(no_response)?;
 

@@ -4,24 +4,40 @@
 //! Each check returns an exit code and a message, and [`Check::run`] prints them as one line. The
 //! text after a `|` in a message is Nagios performance data: `OK - group billing has a lag of 7
 //! records | lag=7`. A check that returns an error is reported as UNKNOWN, and so is one that
-//! finds nothing wrong but could not cover every broker.
+//! finds nothing wrong but could not cover every broker. Every check ends within `--timeout`, and
+//! names what it could not find out by then.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use tailwater_client::{Client, DiskUsage, ErrorCode, Thread, block_on};
 use tailwater_metadata::config::BrokerProblem;
 use tailwater_settings::client::Target;
+use tailwater_settings::interval;
 use tailwater_terminal::counted;
 use tailwater_terminal::table::Column;
 
 use crate::admin_api::{AdminApiClient, duration};
 use crate::cluster::{ExpectedBrokers, check_health};
+use crate::deadline::{Deadline, TimedOut};
 use crate::latency::seconds;
 use crate::nodes::{NodeArgs, query_brokers};
 use crate::output::Output;
 use crate::unoptimized;
+
+/// One request may take `--timeout` divided by this number. A broker that does not respond then
+/// leaves time to check the others.
+pub(crate) const REQUESTS_PER_TIMEOUT: u32 = 4;
+
+/// The options of all checks.
+#[derive(Debug, Args)]
+pub(crate) struct CheckArgs {
+    /// Maximum time for the whole check. What it has not found out by then is UNKNOWN
+    #[arg(long, global = true, value_name = "TIME", default_value = "30s", value_parser = interval)]
+    timeout: Duration,
+}
 
 /// The result of a check, or of one part of it.
 pub(crate) struct Finding {
@@ -47,7 +63,7 @@ pub(crate) fn worst_code(findings: &[Finding]) -> u8 {
 }
 
 /// Combines the parts of a check into its result. `performance_data` may be empty.
-fn combine(findings: &[Finding], performance_data: &str) -> Finding {
+pub(crate) fn combine(findings: &[Finding], performance_data: &str) -> Finding {
     let texts = Vec::from_iter(findings.iter().map(|finding| &*finding.text));
     let mut text = texts.join("; ");
     if !performance_data.is_empty() {
@@ -57,7 +73,7 @@ fn combine(findings: &[Finding], performance_data: &str) -> Finding {
 }
 
 /// The `check` subcommands.
-#[derive(Debug, Subcommand)]
+#[derive(Debug, Clone, Subcommand)]
 pub(crate) enum Check {
     /// Check a consumer group's total lag, in records
     ///
@@ -105,15 +121,17 @@ pub(crate) enum Check {
         #[command(flatten)]
         target: Target,
     },
-    /// Check the controller, all brokers and all partitions
+    /// Check the controller, all brokers, all partitions and all links
     ///
     /// CRITICAL: no response, no active controller, a full disk, a bucket conflict, or a partition
     /// that is damaged, offline or below min.insync.replicas, or is diskless and waits for the
-    /// bucket.
+    /// bucket. Also a topic that is read-only on both sides of a link, or in an unfinished
+    /// switchover or promotion.
     ///
     /// WARNING: a fenced or unreachable broker, an under-replicated partition, bucket errors in the
     /// last minute, a detached bucket, a blocked balancer, fewer brokers than
-    /// default.replication.factor, or fewer than three voters among three brokers.
+    /// default.replication.factor, or fewer than three voters among three brokers. Also a failing
+    /// link, a held mirror, or a promoted topic whose source has changed or was not reversed.
     ///
     /// UNKNOWN: something could not be checked, for example because you lack the Describe and
     /// DescribeConfigs permissions on the cluster.
@@ -185,13 +203,13 @@ impl Thresholds {
 
 impl Check {
     /// Runs the check, prints one line and returns the exit code.
-    pub(crate) fn run(&self, output: &Output) -> u8 {
+    pub(crate) fn run(&self, args: &CheckArgs, output: &Output) -> u8 {
         if output.is_help() {
             return output.print(&COLUMNS, Vec::new()).map_or(UNKNOWN, |()| OK);
         }
 
         let Finding { code, text: line } = self
-            .evaluate()
+            .evaluate(args.timeout)
             .unwrap_or_else(|error| Finding::new(UNKNOWN, format!("{error:#}")));
         let word = ["OK", "WARNING", "CRITICAL", "UNKNOWN"][usize::from(code)];
 
@@ -208,14 +226,37 @@ impl Check {
         if printed.is_ok() { code } else { UNKNOWN }
     }
 
-    /// Returns the exit code and the message of the check.
-    fn evaluate(&self) -> anyhow::Result<Finding> {
+    /// Returns the exit code and the message of the check, within `timeout`.
+    fn evaluate(&self, timeout: Duration) -> anyhow::Result<Finding> {
+        let subject = match self {
+            // This check has several parts, and keeps the time for each of them itself.
+            Check::Cluster { .. } => return self.query(timeout),
+            Check::Lag { group, .. } => format!("the lag of group {group}"),
+            Check::Latency { .. } => "the latency".to_owned(),
+            Check::Disk { .. } => "the disks".to_owned(),
+            Check::Brokers { .. } => "the brokers".to_owned(),
+            Check::Ready { .. } => "the broker's readiness".to_owned(),
+        };
+
+        let check = self.clone();
+        let pending = Deadline::after(timeout).start(move || check.query(timeout));
+        match pending.wait() {
+            Err(error) if error.is::<TimedOut>() => {
+                anyhow::bail!("{subject} could not be checked ({error})")
+            }
+            result => result,
+        }
+    }
+
+    /// Sends the check's requests, each with a part of `timeout`.
+    fn query(&self, timeout: Duration) -> anyhow::Result<Finding> {
+        let limited = |target: &Target| target.with_default_timeout(timeout / REQUESTS_PER_TIMEOUT);
         match self {
             Check::Lag {
                 group,
                 bounds,
                 target,
-            } => check_lag(group, *bounds, target),
+            } => check_lag(group, *bounds, &limited(target)),
             Check::Latency {
                 percentile,
                 api,
@@ -223,10 +264,10 @@ impl Check {
                 bounds,
                 node_args,
                 target,
-            } => check_latency(percentile, api, last, *bounds, node_args, target),
-            Check::Disk { bounds, target } => check_disk(*bounds, target),
-            Check::Cluster { target } => check_health(target),
-            Check::Brokers { expected, target } => expected.check(target),
+            } => check_latency(percentile, api, last, *bounds, node_args, &limited(target)),
+            Check::Disk { bounds, target } => check_disk(*bounds, &limited(target)),
+            Check::Cluster { target } => check_health(target, timeout),
+            Check::Brokers { expected, target } => expected.check(&limited(target)),
             Check::Ready { in_sync, admin_api } => check_ready(*in_sync, admin_api),
         }
     }

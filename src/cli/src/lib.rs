@@ -33,6 +33,7 @@ mod completions;
 mod configs;
 mod connections;
 mod consume;
+mod deadline;
 mod demo_data;
 mod dlq;
 mod dry_run;
@@ -182,6 +183,8 @@ pub(crate) enum Command {
         #[command(subcommand)]
         check: check::Check,
         #[command(flatten)]
+        args: check::CheckArgs,
+        #[command(flatten)]
         output: output::Output,
     },
     /// List, add and remove SASL users
@@ -298,7 +301,11 @@ pub fn run(
         Command::LogLevel(log_level) => log_level.run(),
         Command::Bundle(bundle) => bundle.run(),
         // `check` returns Nagios exit codes, so its result bypasses `finish`.
-        Command::Check { check, output } => return Ok(check.run(output)),
+        Command::Check {
+            check,
+            args,
+            output,
+        } => return Ok(check.run(args, output)),
         Command::Users(users) => users.run(),
         Command::Acls(acls) => acls.run(),
         Command::Quotas(quotas) => quotas.run(),

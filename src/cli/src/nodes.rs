@@ -311,7 +311,7 @@ impl Nodes {
 pub(crate) fn connect_with_short_timeouts(target: &Target) -> anyhow::Result<BlockingClient> {
     let mut config = target.config()?;
     config.request_timeout = config.request_timeout.min(REQUEST_TIMEOUT);
-    config.timeout = RETRY_TIMEOUT;
+    config.timeout = config.timeout.min(RETRY_TIMEOUT);
     Ok(block_on(Client::connect(Thread::default(), config))?)
 }
 
@@ -325,7 +325,7 @@ pub(crate) fn query_brokers<T: Send>(
     let mut config = config.clone();
     config.connect_timeout = config.connect_timeout.min(BROKER_CONNECT_TIMEOUT);
     config.request_timeout = config.request_timeout.min(REQUEST_TIMEOUT);
-    config.timeout = RETRY_TIMEOUT;
+    config.timeout = config.timeout.min(RETRY_TIMEOUT);
 
     let brokers = Vec::from_iter(brokers);
     let results = in_parallel(&brokers, |&(&id, broker)| {

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tailwater_metadata::link::Pattern;
+use tailwater_metadata::link::{Pattern, TopicPrefixes};
 use tailwater_security::{Acl, NamePattern, Operation, Permission, ReservedName, ResourceType};
 
 pub(crate) const WILDCARD: &str = "*";
@@ -57,6 +57,58 @@ impl AclScope<'_> {
             operations_on(grant, name).into_iter().map(literal)
         })
     }
+}
+
+/// Returns the ACLs that mean for the local names of a link's topics what `acl` means for their
+/// names on the source. With the prefix `east.`, an ACL on `*` becomes one on `east.*`.
+///
+/// `reserved` has the mirrors with reserved names. Those get no prefix, so a broad ACL that matches
+/// one needs a literal ACL for it.
+pub(crate) fn rename(acl: Acl, prefixes: &TopicPrefixes, reserved: &Names) -> Vec<Acl> {
+    if acl.resource != ResourceType::Topic {
+        return vec![acl];
+    }
+    let on = |pattern, name: &str, operation| Acl {
+        pattern,
+        name: name.into(),
+        operation,
+        ..acl.clone()
+    };
+    if !is_broad(&acl) {
+        let name = prefixes
+            .local_name(&acl.name)
+            .filter(|name| name != WILDCARD);
+        return Vec::from_iter(name.map(|name| on(NamePattern::Literal, &name, acl.operation)));
+    }
+
+    let mut renamed = Vec::new();
+    for name in matching(&acl, reserved) {
+        let operations = if acl.permission == Permission::Allow {
+            operations_on(&acl, name)
+        } else {
+            vec![acl.operation]
+        };
+        for operation in operations {
+            renamed.push(on(NamePattern::Literal, name, operation));
+        }
+    }
+
+    // Find what the ACL requires of a name after the source's prefix, if it matches any such name.
+    let covers_all = is_wildcard(&acl) || prefixes.source.starts_with(&*acl.name);
+    let rest = if covers_all {
+        Some("")
+    } else {
+        acl.name.strip_prefix(&prefixes.source)
+    };
+    if let Some(rest) = rest {
+        let prefix = format!("{}{rest}", prefixes.local);
+        renamed.push(if prefix.is_empty() {
+            on(NamePattern::Literal, WILDCARD, acl.operation)
+        } else {
+            on(NamePattern::Prefixed, &prefix, acl.operation)
+        });
+    }
+    renamed
 }
 
 /// Returns the operations that a grant allows on a name that it matches. On a reserved name, a
@@ -125,4 +177,42 @@ pub(crate) fn broader(literal: &Acl) -> impl Iterator<Item = Acl> {
     by_prefix.chain(by_wildcard).filter(move |broad| {
         is_narrow_grant && operations_on(broad, name).contains(&literal.operation)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reverse_link_takes_only_the_acls_that_match_its_prefix() {
+        let prefixes = TopicPrefixes {
+            local: String::new(),
+            source: "east.".to_owned(),
+        };
+        let denial = |pattern, name: &str| Acl {
+            resource: ResourceType::Topic,
+            pattern,
+            name: name.into(),
+            principal: "User:app".into(),
+            host: "*".into(),
+            operation: Operation::Read,
+            permission: Permission::Deny,
+        };
+        let literal = |name| denial(NamePattern::Literal, name);
+        let prefixed = |name| denial(NamePattern::Prefixed, name);
+
+        for (on_source, local) in [
+            (literal("east.orders"), Some(literal("orders"))),
+            (prefixed("east.ord"), Some(prefixed("ord"))),
+            (prefixed("ea"), Some(literal(WILDCARD))),
+            (literal(WILDCARD), Some(literal(WILDCARD))),
+            (literal("orders"), None),
+            (prefixed("west."), None),
+            // This literal name matches no topic, so it must not become the wildcard.
+            (literal("east.*"), None),
+        ] {
+            let renamed = rename(on_source, &prefixes, &Names::new());
+            assert_eq!(renamed, Vec::from_iter(local));
+        }
+    }
 }

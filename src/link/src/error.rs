@@ -33,6 +33,17 @@ pub(crate) enum LinkError {
     )]
     NameTaken,
     #[error(
+        "a local topic with this name already exists, and two schema registries cannot be merged \
+         because their IDs collide; set --schemas=false on the link, or delete the local topic if \
+         nothing needs its schemas"
+    )]
+    SchemasTaken,
+    #[error(
+        "the source topic has the link's prefix in its name, so it may be a copy of a topic in \
+         this cluster; give the user DESCRIBE_CONFIGS permission on it, which settles that"
+    )]
+    MaybeLoop,
+    #[error(
         "the topic was mirrored from cluster {copied}, but the source is now cluster {found}; \
          leaving it unchanged"
     )]
@@ -124,6 +135,14 @@ impl LinkError {
                 Self::NoSuchTopic
             }
             code => Self::ErrorCode(code),
+        }
+    }
+
+    /// Converts the failure to create or update the mirror `topic`.
+    pub(crate) fn of_sync(topic: &str, error: BrokerError) -> Self {
+        match error.into() {
+            Self::NameTaken if topic == "_schemas" => Self::SchemasTaken,
+            error => error,
         }
     }
 

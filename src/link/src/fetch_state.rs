@@ -74,7 +74,10 @@ pub(crate) struct SourceOffsets {
 /// A mirrored partition, and the state of its fetches from the source.
 pub(crate) struct MirrorFetchState {
     pub(crate) replica: MirrorPartition,
+    /// The topic's name in this cluster.
     pub(crate) topic: Arc<str>,
+    /// The topic's name in requests to the source.
+    pub(crate) source_topic: Arc<str>,
     state: RefCell<FetchStateInner>,
 }
 
@@ -140,6 +143,7 @@ impl MirrorFetchState {
     pub(crate) fn new(replica: MirrorPartition) -> Self {
         let topic = Arc::clone(&replica.topic().name);
         Self {
+            source_topic: replica.source_name().into(),
             replica,
             topic,
             state: RefCell::default(),
@@ -321,6 +325,18 @@ impl MirrorFetchState {
             state
                 .tombstone_clock
                 .observe(&self.replica, SourceEnd { offset, at_ms });
+        }
+    }
+
+    /// Follows the source's last known log start offset. A diskless mirror may have stopped short
+    /// of that offset, because its records below it were not committed yet.
+    pub(crate) fn catch_up_log_start(&self) {
+        let last_response = self.state.borrow().last_response;
+        if let Some((source, _)) = last_response
+            && self.replica.is_diskless()
+        {
+            // Ignore a failure, because the next response leads here again.
+            _ = self.replica.follow_log_start(source.log_start);
         }
     }
 

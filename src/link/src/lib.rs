@@ -27,6 +27,7 @@ mod error;
 mod failure;
 mod fetch_state;
 mod fetcher;
+mod loops;
 mod metadata_sync;
 mod offsets;
 mod rate_limiter;

@@ -14,7 +14,9 @@
 //!
 //! Every node publishes the routes to its fetchers. The one node that manages the links also
 //! creates, expands, reconfigures and deletes local topics to match the source, and warns of topics
-//! that both clusters may write to.
+//! that both clusters may write to, or neither.
+//!
+//! A topic can have another name here than on the source. Reports use the local name.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -27,13 +29,16 @@ use tailwater_broker::link::{LinkReport, UsableOverrides};
 use tailwater_client::kafka_protocol::messages::ApiKey;
 use tailwater_client::{Client, Cluster, ConfigEntry, Error, OffsetLookup, OffsetQuery, Topic};
 use tailwater_client_shards::OnShard;
-use tailwater_metadata::link::{HISTORY_CONFIG, SOURCE_CONFIG, has_failed_over, is_local_config};
+use tailwater_metadata::link::{
+    FROZEN_CONFIG, HISTORY_CONFIG, SOURCE_CONFIG, SourceConflict, has_failed_over, is_local_config,
+};
 use tailwater_metadata::request::MirrorRequest;
 use tailwater_metadata::{Handover, MetadataImage, Origin, Phase, SourceTopic, error_code};
 use tailwater_security::is_reserved_topic;
 use tailwater_shards::{Instant, now, yield_now};
 
 use crate::error::LinkError;
+use crate::loops::LoopDetector;
 use crate::shard::ShardLink;
 use crate::shared_state::{Routes, TICK};
 use crate::source::{CachedClient, Source};
@@ -155,12 +160,14 @@ fn log_new_errors(link: &ShardLink, report: &LinkReport) {
     }
 }
 
-/// How a source topic relates to the local topic of the same name.
+/// How a source topic relates to the local topic with the name of its mirror.
 enum Relation<'a> {
     /// There is nothing to warn of.
     Ordinary,
     /// Each is a mirror of the other, so neither is writable.
     Cycle,
+    /// The source topic is frozen for a switchover, and the local topic is still a mirror.
+    SourceFrozen,
     /// The local topic took over at these positions, and the source topic must not grow beyond
     /// them.
     FailedOver(&'a [Handover]),
@@ -194,7 +201,8 @@ impl MetadataSync<'_> {
 
         // The services' topics are internal too, but a link can select them by name.
         cluster.topics.retain(|name, topic| {
-            self.source.link.selects(name) && (!topic.is_internal || is_reserved_topic(name))
+            self.source.link.mirror_name(name).is_some()
+                && (!topic.is_internal || is_reserved_topic(name))
         });
 
         if !self.link.broker.manages_links() {
@@ -243,23 +251,39 @@ impl MetadataSync<'_> {
             .topics
             .keys()
             .map(|name| &**name)
-            .filter(|name| !self.report.topic_problems.contains_key(*name))
+            .filter(|name| {
+                !self
+                    .report
+                    .topic_problems
+                    .contains_key(&self.local_name(name))
+            })
             .collect();
         let mut unreversed = Vec::new();
+        let loops = LoopDetector::new(&image, &link.name, config);
         for names in names.chunks(DESCRIBE_CONFIGS_BATCH) {
             let mut promoted = Vec::new();
             for (name, configs) in client.configs_of(names).await? {
                 let Some(topic) = cluster.topics.get(&*name) else {
                     continue;
                 };
-                match self.relation(&image, topic, &configs) {
+                let name = self.local_name(&name);
+                let relation = self.relation(&image, topic, &configs);
+                let synced = match loops.would_close_loop(&name, topic, &configs) {
+                    Ok(false) => self.sync_mirror(cluster, topic, configs).await,
+                    outcome => outcome.map(drop),
+                };
+                match relation {
                     Relation::Ordinary => {}
-                    Relation::Cycle => self.record_problem(&topic.name, Err(LinkError::Cycle)),
+                    Relation::Cycle => {
+                        self.record_problem(&name, Err(LinkError::Cycle));
+                        let conflicts = &mut self.report.topic_conflicts;
+                        conflicts.insert(name.clone(), SourceConflict::ReadOnly);
+                    }
+                    Relation::SourceFrozen => self.note_conflict(&name, SourceConflict::ReadOnly),
                     Relation::FailedOver(handovers) => promoted.push((topic, handovers)),
-                    Relation::Unreversed => unreversed.push(Arc::clone(&topic.name)),
+                    Relation::Unreversed => unreversed.push(name.as_str().into()),
                 }
-                let synced = self.sync_mirror(cluster, topic, configs).await;
-                self.record_problem(&topic.name, synced);
+                self.record_problem(&name, synced);
                 yield_now().await;
             }
             if let Err(error) = Box::pin(self.note_later_records(client, &promoted)).await {
@@ -269,20 +293,33 @@ impl MetadataSync<'_> {
             }
         }
         self.note_unreversed(unreversed);
+        self.check_selection(client, cluster, &image).await
+    }
 
-        // Ask for the topics that are selected by name but not listed, to report the reason.
-        let is_missing =
-            |name: &&str| !cluster.topics.contains_key(*name) && image.topic(name).is_none();
-        let missing: Vec<&str> = config.topics.names().filter(is_missing).collect();
+    /// Reports why topics that are selected by name are not listed, and fails if nothing matches.
+    async fn check_selection(
+        &mut self,
+        client: &mut Client<OnShard>,
+        cluster: &Cluster,
+        image: &MetadataImage,
+    ) -> Result<(), LinkError> {
+        let config = &self.source.link;
+        let is_missing = |name: &String| {
+            !cluster.topics.contains_key(name.as_str())
+                && image.topic(&self.local_name(name)).is_none()
+        };
+        let missing = Vec::from_iter(config.named_source_topics().filter(is_missing));
         if !missing.is_empty() {
+            let missing = Vec::from_iter(missing.iter().map(String::as_str));
             for (name, topic) in client.describe(Some(&missing)).await?.topics {
-                self.record_problem(&name, check_topic_error(&topic));
+                self.record_problem(&self.local_name(&name), check_topic_error(&topic));
             }
         }
 
         let has_match = cluster
             .topics
             .keys()
+            .filter_map(|name| config.prefixes.base_of_source(name))
             .any(|name| config.topics.matches(name));
         if !has_match && self.report.topic_problems.is_empty() {
             return Err(LinkError::NoMatch(config.topics.text().to_owned()));
@@ -290,14 +327,20 @@ impl MetadataSync<'_> {
         Ok(())
     }
 
-    /// Compares source `topic`, which has `configs`, with the local topic of the same name.
+    /// Returns the local name of a source topic that the link selects.
+    fn local_name(&self, source_name: &str) -> String {
+        let name = self.source.link.prefixes.local_name(source_name);
+        name.unwrap_or_else(|| source_name.to_owned())
+    }
+
+    /// Compares source `topic`, which has `configs`, with its local topic.
     fn relation<'i>(
         &self,
         image: &'i MetadataImage,
         topic: &Topic,
         configs: &Result<Vec<ConfigEntry>, Error>,
     ) -> Relation<'i> {
-        let Some(local) = image.topic(&topic.name) else {
+        let Some(local) = image.topic(&self.local_name(&topic.name)) else {
             return Relation::Ordinary;
         };
         let origin = match &local.origin {
@@ -307,8 +350,11 @@ impl MetadataSync<'_> {
 
         let is_recreated = !origin.is_topic(topic.id);
         let is_mirrored_back = self.mirrors_this_cluster(configs);
+        let mut entries = configs.iter().flatten();
+        let is_frozen = entries.any(|entry| entry.name == FROZEN_CONFIG);
         match &origin.phase {
             Phase::Following if is_mirrored_back && !is_recreated => Relation::Cycle,
+            Phase::Following if is_frozen && !is_recreated => Relation::SourceFrozen,
             Phase::Promoted { handovers, .. } if !is_mirrored_back && configs.is_ok() => {
                 // Nothing in a recreated source topic was mirrored, so there are no handovers and
                 // any record in it is reported.
@@ -343,12 +389,7 @@ impl MetadataSync<'_> {
         for name in topics {
             let since = earlier.get(&name).copied().unwrap_or_else(now);
             if since.elapsed() >= REVERSAL_TIME_MAX {
-                let note = "the source does not mirror this topic; repeat the switchover if it \
-                            was interrupted. After a restore or failover of the source, both are \
-                            writable: compare them with `tailwater links verify`";
-                self.report
-                    .topic_notes
-                    .insert(name.to_string(), note.to_owned());
+                self.note_conflict(&name, SourceConflict::NotReversed);
             }
             self.unreversed.insert(name, since);
         }
@@ -385,17 +426,33 @@ impl MetadataSync<'_> {
 
         let ends = client.offsets(&queries).await?;
         for ((lookup, end), mirrored_end) in queries.iter().zip(ends).zip(mirrored_ends) {
-            let name = &lookup.topic;
             if end.is_some_and(|end| end != mirrored_end) {
-                let note = "the source has later records or was restored, and is no longer \
-                            mirrored; stop its producers, and compare it with `tailwater links \
-                            verify`";
-                self.report
-                    .topic_notes
-                    .insert(name.to_string(), note.to_owned());
+                self.note_conflict(&self.local_name(&lookup.topic), SourceConflict::Diverged);
             }
         }
         Ok(())
+    }
+
+    /// Reports a conflict between the local `topic` and its source, with a warning.
+    fn note_conflict(&mut self, topic: &str, conflict: SourceConflict) {
+        let note = match conflict {
+            SourceConflict::ReadOnly => {
+                "the source is frozen for a switchover, so neither side is writable; repeat or \
+                 cancel the switchover if it was interrupted"
+            }
+            SourceConflict::NotReversed => {
+                "the source does not mirror this topic; repeat the switchover if it was \
+                 interrupted. After a restore or failover of the source, both are writable: \
+                 compare them with `tailwater links verify`"
+            }
+            SourceConflict::Diverged => {
+                "the source has later records or was restored, and is no longer mirrored; stop \
+                 its producers, and compare it with `tailwater links verify`"
+            }
+        };
+        let report = &mut *self.report;
+        report.topic_notes.insert(topic.to_owned(), note.to_owned());
+        report.topic_conflicts.insert(topic.to_owned(), conflict);
     }
 
     /// Records the problem of `topic`, if `outcome` is one.
@@ -432,9 +489,10 @@ impl MetadataSync<'_> {
         };
         check_cluster(origin, cluster)?;
 
+        let source_name = self.source.link.prefixes.source_name(&topic.name);
         if cluster
             .topics
-            .get(&topic.name)
+            .get(&*source_name)
             .is_some_and(|at_source| origin.is_topic(at_source.id))
         {
             return Ok(());
@@ -446,11 +504,11 @@ impl MetadataSync<'_> {
             return Err(LinkError::MaybeDeleted);
         }
         for node in cluster.brokers.keys() {
-            let known = client.describe_at(*node, &[&topic.name]).await?;
+            let known = client.describe_at(*node, &[&source_name]).await?;
             check_cluster(origin, &known)?;
             let at_source = known
                 .topics
-                .get(&topic.name)
+                .get(&*source_name)
                 .ok_or(LinkError::MaybeDeleted)?;
             match check_topic_error(at_source) {
                 Ok(()) if origin.is_topic(at_source.id) => return Err(LinkError::MaybeDeleted),
@@ -482,7 +540,8 @@ impl MetadataSync<'_> {
         topic: &Topic,
         configs: Result<Vec<ConfigEntry>, Error>,
     ) -> Result<(), LinkError> {
-        let local = self.link.broker.image().topic(&topic.name).cloned();
+        let name = self.local_name(&topic.name);
+        let local = self.link.broker.image().topic(&name).cloned();
         let has_stopped = local.as_ref().is_some_and(|local| {
             local.link() == Some(&self.link.name)
                 && local.followed().is_none_or(|origin| origin.held.is_some())
@@ -530,7 +589,7 @@ impl MetadataSync<'_> {
         };
         self.report
             .topic_notes
-            .extend(note.map(|note| (topic.name.to_string(), note)));
+            .extend(note.map(|note| (name.clone(), note)));
         overrides.extend(history.map(|history| (HISTORY_CONFIG.to_owned(), history)));
 
         let origin = Origin {
@@ -545,9 +604,8 @@ impl MetadataSync<'_> {
                 .collect(),
             ..Origin::default()
         };
-        let name = Arc::clone(&topic.name);
         let source = SourceTopic {
-            name,
+            name: name.as_str().into(),
             origin,
             overrides,
         };
@@ -559,7 +617,8 @@ impl MetadataSync<'_> {
             source: Box::new(source),
             new_topic_id: tombstones::new_topic_id(),
         };
-        Ok(self.link.broker.change_mirrors(request).await?)
+        let changed = self.link.broker.change_mirrors(request).await;
+        changed.map_err(|error| LinkError::of_sync(&name, error))
     }
 
     /// Returns the source configurations to apply locally, and a warning that lists the unsupported

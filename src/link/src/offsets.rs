@@ -205,10 +205,25 @@ impl Offsets {
         self.seen
             .retain(|name, _| coordinated_here.contains_key(name.as_str()));
 
-        let stable = waits_for_transactions.then(|| Vec::from_iter(mirrored_ends.keys().cloned()));
+        let prefixes = &routes.source.link.prefixes;
+        let at_source = |local: &TopicPartition| {
+            TopicPartition::new(
+                Arc::<str>::from(prefixes.source_name(&local.topic)),
+                local.partition,
+            )
+        };
+        let to_local = |(source, commit): (TopicPartition, Commit)| {
+            let topic = Arc::<str>::from(prefixes.local_name(&source.topic)?);
+            Some((TopicPartition::new(topic, source.partition), commit))
+        };
+        let stable =
+            waits_for_transactions.then(|| Vec::from_iter(mirrored_ends.keys().map(at_source)));
         for &group in coordinated_here.values() {
             let synced = match fetch_source_offsets(client, group, stable.as_deref()).await {
-                Ok(commits) => self.copy_commits(group, commits, &mirrored_ends).await,
+                Ok(commits) => {
+                    let commits = commits.into_iter().filter_map(to_local).collect();
+                    self.copy_commits(group, commits, &mirrored_ends).await
+                }
                 Err(error) => Err(error),
             };
             outcome = outcome.and(synced);

@@ -8,7 +8,8 @@
 //!
 //! A *broad* grant, on a wildcard or a prefix, would also open local topics. It is *narrowed* to
 //! one literal grant for each mirrored name: with mirrors `a1` and `a2`, "read `a*`" becomes "read
-//! `a1`" and "read `a2`". A denial is copied unchanged.
+//! `a1`" and "read `a2`". A denial is copied unchanged. With a topic prefix, all this applies to
+//! the ACLs after their topic names have been mapped to the local ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,15 +19,16 @@ use serde::Serialize;
 use tailwater_broker::BrokerError;
 use tailwater_client::Client;
 use tailwater_client_shards::OnShard;
-use tailwater_metadata::link::{IMPORTS_MAX, ImportKind};
+use tailwater_metadata::link::{IMPORTS_MAX, ImportKind, TopicPrefixes};
 use tailwater_metadata::request::MirrorRequest;
 use tailwater_metadata::{QuotaAlteration, Requester};
 use tailwater_security::{
     Acl, AclFilter, Entity, EntityName, Filter, PatternFilter, Permission, QuotaKey, ResourceType,
+    is_reserved_topic,
 };
 use tailwater_shards::{YieldBudget, YieldingIterator};
 
-use crate::acl_scope::{AclScope, Names, WILDCARD, broader, is_broad_grant, matching};
+use crate::acl_scope::{AclScope, Names, WILDCARD, broader, is_broad_grant, matching, rename};
 use crate::error::LinkError;
 use crate::shard::ShardLink;
 
@@ -74,15 +76,33 @@ pub(crate) async fn run(
     }
 
     // Apply the ACLs even if the groups cannot be listed, and report that failure afterwards.
+    let source_acls = to_local_names(client.acls().await?, &config.prefixes, &mirrors).await;
     let scope = AclScope {
         mirrors,
         group_pattern: config.groups.as_ref(),
         groups: Names::new(),
     };
-    let mut sync = AclSync::new(link, scope, client.acls().await?).await;
+    let mut sync = AclSync::new(link, scope, source_acls).await;
     let listed = sync.find_groups(client).await;
     let notes = sync.apply(link, &former_mirrors).await?;
     listed.map(|()| notes)
+}
+
+/// Rewrites the source's ACLs for the names that its topics have in this cluster.
+async fn to_local_names(acls: Vec<Acl>, prefixes: &TopicPrefixes, mirrors: &Names) -> Vec<Acl> {
+    if prefixes.is_empty() {
+        return acls;
+    }
+
+    let reserved = mirrors.iter().filter(|name| is_reserved_topic(name));
+    let reserved = Names::from_iter(reserved.cloned());
+    let mut renamed = Vec::new();
+    let mut work = YieldBudget::default();
+    for acl in acls {
+        work.spend(1).await;
+        renamed.extend(rename(acl, prefixes, &reserved));
+    }
+    renamed
 }
 
 /// One round of the ACL sync, with the ACLs that concern the link.

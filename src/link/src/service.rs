@@ -111,7 +111,11 @@ impl LinkService for Service {
         running
             .values()
             .filter_map(|running| running.link.routes())
-            .any(|routes| routes.cluster.topics.contains_key(topic))
+            .any(|routes| {
+                let config = &routes.source.link;
+                let source_name = config.prefixes.source_name(topic);
+                config.selects(topic) && routes.cluster.topics.contains_key(&*source_name)
+            })
     }
 
     fn release(&self, link: &str, tp: TopicPartition) -> Option<MovedMirror> {

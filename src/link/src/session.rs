@@ -175,6 +175,6 @@ fn topic(fetches: &[&PartitionFetch], version: i16, bytes_max: i32) -> FetchTopi
     if version >= IDS_FROM {
         topic.with_topic_id(fetches[0].fetch_state.source_id())
     } else {
-        topic.with_topic(topic_name(&fetches[0].fetch_state.topic))
+        topic.with_topic(topic_name(&fetches[0].fetch_state.source_topic))
     }
 }

@@ -84,7 +84,7 @@ impl SharedState {
     }
 }
 
-/// The source's brokers, and the topics that the link selects.
+/// The source's brokers, and the topics that the link selects, by their names on the source.
 #[derive(Debug)]
 pub(crate) struct Routes {
     pub(crate) source: Arc<Source>,
@@ -105,7 +105,7 @@ impl Routes {
         let is_same_cluster = *origin.cluster_id == *self.cluster.id.as_deref().unwrap_or_default();
         self.cluster
             .topics
-            .get(&local.name)
+            .get(&*self.source.link.prefixes.source_name(&local.name))
             .filter(|topic| is_same_cluster && origin.is_topic(topic.id))
     }
 }

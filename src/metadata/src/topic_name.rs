@@ -41,6 +41,12 @@ pub(crate) fn collision_key(name: &str) -> String {
     name.replace('.', "_")
 }
 
+/// Returns whether two names have the same [`collision_key`], without allocating.
+pub(crate) fn collide(first: &str, second: &str) -> bool {
+    let key = |byte| if byte == b'.' { b'_' } else { byte };
+    first.len() == second.len() && first.bytes().map(key).eq(second.bytes().map(key))
+}
+
 /// Returns whether `name` contains a character that can cause a collision.
 pub(crate) fn can_collide(name: &str) -> bool {
     name.contains(['.', '_'])
@@ -72,5 +78,6 @@ mod tests {
     fn dots_and_underscores_collide() {
         assert_eq!(collision_key("a.b_c"), collision_key("a_b.c"));
         assert_ne!(collision_key("a.b"), collision_key("a-b"));
+        assert!(collide("a.b_c", "a_b.c") && !collide("a.b", "a-b"));
     }
 }

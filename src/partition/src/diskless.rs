@@ -48,12 +48,15 @@ pub(crate) struct Diskless {
     pub(crate) is_damaged: Cell<bool>,
     /// The end offset of this leader's last accepted [mark](tailwater_metadata::JournalMark).
     pub(crate) marked_end: Cell<i64>,
+    /// The offset at which the next takeover restarts the log of a mirror. See
+    /// [`Partition::restart_in_bucket`].
+    pub(crate) restart_offset: Cell<Option<i64>>,
     /// The shard's queue of partitions that need a mark.
     marks: OnceCell<Rc<MarkQueue>>,
     /// The shard's queue of partitions that may need a takeover.
     takeovers: OnceCell<Rc<PartitionQueue>>,
     /// The log start offset that was last committed to the manifest.
-    manifest_log_start: Cell<i64>,
+    pub(crate) manifest_log_start: Cell<i64>,
     /// Notified when `manifest_log_start` or the role changes.
     changed: Notify,
     /// Notified to wake the tiering task early.
@@ -231,6 +234,15 @@ impl Partition {
             partition = %self.name(),
             "another leader has taken over the diskless partition"
         );
+        self.reload_from_bucket();
+    }
+
+    /// Makes a diskless partition stop serving until its next takeover. Does nothing to any other
+    /// partition.
+    pub(crate) fn reload_from_bucket(&self) {
+        if !self.is_diskless() {
+            return;
+        }
         self.leave_journal();
 
         // A replica leads only while it has an `isr`, so this ends the leadership.

@@ -93,7 +93,12 @@ impl Partition {
         } else {
             Durability::Durable
         };
+        let journaled = self.journal_stream().map(|stream| (stream, batch.clone()));
         self.log().append_as_follower(batch, header, durability)?;
+        if let Some((stream, batch)) = journaled {
+            // Only a diskless mirror gets here. A takeover's replay has no stream yet.
+            stream.append(&batch, header.base_offset..header.next_offset(), got);
+        }
         if is_transactional {
             self.transactional_end.set(header.next_offset());
         }
@@ -111,14 +116,25 @@ impl Partition {
         Ok(())
     }
 
-    /// Advances the log start offset to the leader's, but not beyond the log end offset.
+    /// Advances the log start offset to the leader's, but not beyond the log end offset. A diskless
+    /// mirror stops at its high watermark, which must not pass the committed records.
     ///
     /// # Errors
     /// Fails if the partition is unavailable or not a follower.
     pub fn follow_log_start(&self, leader_log_start: i64) -> Result<(), PartitionError> {
         self.check_follower()?;
-        let offset = leader_log_start.clamp(0, self.log_end());
-        Ok(self.log().advance_log_start(offset)?)
+        let limit = if self.is_diskless() {
+            self.high_watermark().0
+        } else {
+            self.log_end()
+        };
+
+        let offset = leader_log_start.clamp(0, limit);
+        if offset > self.log_start() {
+            self.log().advance_log_start(offset)?;
+            self.request_manifest();
+        }
+        Ok(())
     }
 
     /// Returns the truncation needed to match the leader, in whose log leader epoch `epoch` ends at

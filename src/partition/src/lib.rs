@@ -51,6 +51,7 @@ mod batch_time;
 mod commit_wait;
 mod commit_waiters;
 mod diskless;
+mod diskless_mirror;
 mod early_acks;
 mod error;
 mod follower;

@@ -30,9 +30,11 @@ impl Partition {
 
     /// Returns whether this is a mirror without records. The source sends whole batches, so the
     /// first batch may start below the log start offset, which then moves down. Tiered storage must
-    /// not record the log start offset before that.
+    /// not record the log start offset before that. A diskless partition's manifest may, because a
+    /// replay accepts such a batch.
     pub(crate) fn may_restart_lower(&self) -> bool {
         self.is_mirroring()
+            && !self.is_diskless()
             && self.log_start() == self.log_end()
             && self
                 .remote_summary()

@@ -249,8 +249,11 @@ impl Partition {
     /// advance under a combination of ISR and `min.insync.replicas` that the controller never had.
     pub fn configure(&self, topic: Arc<Topic>, config: Rc<LogConfig>, state: &PartitionState) {
         self.set_topic(topic, config);
-        if self.replica().is_none() {
+        if self.replica().is_none() && state.leader_epoch > self.leader_epoch() {
+            // A standalone broker's epoch follows a mirror's source, and rises in a promotion. As
+            // in a cluster, a diskless partition begins each epoch with a takeover.
             self.log.observe_epoch(state.leader_epoch);
+            self.reload_from_bucket();
         }
         self.apply_state(state);
 

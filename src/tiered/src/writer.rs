@@ -208,7 +208,25 @@ impl ManifestWriter {
         self.commit_change(|next| next.journals = journals).await
     }
 
-    /// Commits a change that neither adds nor drops segments.
+    /// Writes the next manifest of a diskless partition that has no records and continues at
+    /// `offset`, in `journal`. The dropped segments are left to the next sweep.
+    pub(crate) async fn restart_at(
+        &mut self,
+        offset: i64,
+        journal: JournalRef,
+    ) -> Result<(), RemoteError> {
+        self.commit_change(|next| {
+            next.log_start = offset;
+            next.epochs.clear();
+            next.pages.clear();
+            next.segments.clear();
+            next.aborted.clear();
+            next.journals = vec![journal];
+        })
+        .await
+    }
+
+    /// Commits a change that neither writes nor deletes a segment or a page.
     async fn commit_change(
         &mut self,
         change: impl FnOnce(&mut Manifest),

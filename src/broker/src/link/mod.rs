@@ -33,7 +33,7 @@ use tailwater_metadata::config::{
     ConfigEntry, ConfigOperation, ConfigSource, ConfigType, Listing, alter_topic,
 };
 use tailwater_metadata::link::{
-    HISTORY_CONFIG, MIRRORED_BY_CONFIG, SOURCE_CONFIG, history_of, is_local_config,
+    FROZEN_CONFIG, HISTORY_CONFIG, MIRRORED_BY_CONFIG, SOURCE_CONFIG, history_of, is_local_config,
 };
 use tailwater_metadata::request::MirrorRequest;
 use tailwater_partition::Partition;
@@ -61,7 +61,7 @@ pub trait LinkService {
     /// 0.
     fn sync<'a>(&'a self, link: &'a str) -> LocalBoxFuture<'a, ()>;
 
-    /// Returns whether a link has selected a source topic with this name.
+    /// Returns whether a link has selected a source topic whose mirror has this name.
     fn will_mirror(&self, topic: &str) -> bool;
 
     /// Stops fetching a partition that leaves this shard. Returns its state, if it has one.
@@ -133,7 +133,8 @@ impl Links {
 }
 
 /// Returns the read-only entries that DescribeConfigs adds for a topic that is or was a mirror: its
-/// source topic, its history of failovers, and the link that mirrors it.
+/// source topic, its history of failovers, and the link that mirrors it. A frozen topic also
+/// names the link for which it is frozen.
 pub(crate) fn origin_entries(topic: &Topic, listing: Listing<'_>) -> Vec<ConfigEntry> {
     // A request that names its keys can also get the entries that a full listing omits.
     let has_names = listing.names.is_some();
@@ -159,6 +160,9 @@ pub(crate) fn origin_entries(topic: &Topic, listing: Listing<'_>) -> Vec<ConfigE
         && let Some(link) = topic.link()
     {
         values.push((MIRRORED_BY_CONFIG, link.to_owned()));
+    }
+    if let Some(link) = topic.overrides.get(FROZEN_CONFIG) {
+        values.push((FROZEN_CONFIG, link.clone()));
     }
 
     let wanted = values.into_iter().filter(|(name, _)| listing.wants(name));

@@ -79,6 +79,15 @@ impl MirrorPartition {
         self.log_start() == self.log_end()
     }
 
+    /// Returns the name of the topic on the source.
+    pub fn source_name(&self) -> String {
+        let topic = self.topic();
+        match self.broker.image().link(topic.link().unwrap_or_default()) {
+            Ok(link) => link.prefixes.source_name(&topic.name),
+            Err(_) => topic.name.to_string(),
+        }
+    }
+
     /// Returns the end of the log.
     pub fn end(&self) -> LogEnd {
         LogEnd {
@@ -144,7 +153,8 @@ impl MirrorPartition {
     }
 
     /// Appends a batch unchanged, after queueing for WAL space behind earlier appends.
-    /// `remaining_bytes` is the size of this batch and the fetched ones after it.
+    /// `remaining_bytes` is the size of this batch and the fetched ones after it. Only on an empty
+    /// diskless partition may the batch begin below `at`.
     ///
     /// # Errors
     /// Fails if the disk is full, the batch is too large or out of order, or its epoch has not been
@@ -190,7 +200,11 @@ impl MirrorPartition {
         broker
             .load_meter
             .count_partition_work(self.tp(), batch.len());
-        self.append_as_follower(batch, header, expiration_ms)?;
+        if self.is_diskless() && header.base_offset < at.offset {
+            Box::pin(self.append_across_log_start(&batch)).await?;
+        } else {
+            self.append_as_follower(batch, header, expiration_ms)?;
+        }
         broker.count_traffic(self.tp(), traffic);
         Ok(())
     }
@@ -199,7 +213,9 @@ impl MirrorPartition {
     /// retriable error meanwhile. Not cancellation safe.
     ///
     /// # Errors
-    /// Fails if the disk is full or the log is corrupt, leaving the records unchanged.
+    /// Fails if the disk is full or the log is corrupt, leaving the records unchanged. A diskless
+    /// partition can only restart at or above its log end. It does so in the background, and fails
+    /// with `NotLeaderOrFollower` meanwhile.
     pub async fn truncate(
         &self,
         at: LogEnd,
@@ -208,6 +224,15 @@ impl MirrorPartition {
     ) -> Result<(), BrokerError> {
         self.sync().await?;
         self.check_at(at)?;
+        if self.is_diskless()
+            && let Truncation::RestartAt(offset) = truncation
+        {
+            if self.is_empty() && offset == at.offset {
+                return Ok(());
+            }
+            self.restart_in_bucket(offset);
+            return Err(BrokerError::NotLeaderOrFollower);
+        }
 
         // Adopt the source's leader epoch only with the last step of a truncation, because
         // consumers validate their position once per leader epoch. `StepTo` means that more steps

@@ -232,6 +232,9 @@ impl Broker {
         if partition.is_below_min_isr() {
             add_problem("the local ISR is smaller than min.insync.replicas");
         }
+        if partition.is_journal_stalled() {
+            add_problem("the topic is diskless, and the bucket does not respond");
+        }
         report.partitions.push(PartitionReport {
             topic_id: tp.topic,
             index: tp.partition,

@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use tailwater_metadata::link::{
-    LinkConfig, LinkStatus, MirrorMarks, PartitionStatus, TopicState, TopicStatus, revision_of,
+    LinkConfig, LinkStatus, MirrorMarks, PartitionStatus, SourceConflict, TopicState, TopicStatus,
+    revision_of,
 };
 use tailwater_metadata::{Handover, MetadataError, MetadataImage, Phase, Topic};
 use tailwater_storage::TopicPartition;
@@ -39,6 +40,8 @@ pub struct LinkReport {
     pub topic_problems: BTreeMap<String, String>,
     /// A warning for each topic, by name.
     pub topic_notes: BTreeMap<String, String>,
+    /// The topics that are in conflict with their source, by name.
+    pub topic_conflicts: BTreeMap<String, SourceConflict>,
     /// The read-only partitions that the shards lead.
     pub partitions: Vec<PartitionReport>,
 }
@@ -82,6 +85,7 @@ impl LinkReport {
             self.topic_problems.entry(topic).or_insert(problem);
         }
         self.topic_notes.extend(other.topic_notes);
+        self.topic_conflicts.extend(other.topic_conflicts);
         self.partitions.extend(other.partitions);
     }
 
@@ -120,6 +124,19 @@ impl LinkReport {
                     .map(|report| report.status)
             };
             status.partitions = (0..topic.partitions).map(reported).collect();
+
+            // A reported conflict may be older than the topic's last promotion or reversal, which
+            // has resolved it.
+            let conflict = self.topic_conflicts.remove(&*topic.name);
+            status.conflict = conflict.filter(|conflict| match conflict {
+                SourceConflict::ReadOnly => status.state.is_mirror(),
+                SourceConflict::NotReversed | SourceConflict::Diverged => {
+                    status.state == TopicState::Promoted
+                }
+            });
+            if status.conflict != conflict {
+                self.topic_notes.remove(&*topic.name);
+            }
 
             // The note joins the warnings in the metadata with the reported warning.
             let warnings = topic
@@ -161,6 +178,7 @@ impl LinkReport {
             link: link.to_owned(),
             source: config.bootstrap.clone(),
             source_cluster_id: self.source_cluster_id,
+            prefixes: config.prefixes.clone(),
             paused: config.is_paused,
             problem: self.problem,
             groups: config.groups.as_ref().map(|_| self.groups),

@@ -10,7 +10,7 @@ use super::snapshot::Snapshot;
 use crate::check::{CRITICAL, Finding, OK};
 
 /// The conditions of `check brokers`.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 #[group(required = true, multiple = true)]
 pub(crate) struct ExpectedBrokers {
     /// Require that these brokers are running and not fenced

@@ -8,13 +8,19 @@
 //! records directly to the bucket. A *damaged* partition has unreadable records and no intact
 //! replica in sync.
 
+use std::time::Duration;
+
 use tailwater_client::Error;
 use tailwater_metadata::config::BrokerProblem;
 use tailwater_settings::client::Target;
 use tailwater_terminal::counted;
 
+use super::link_health::link_findings;
 use super::status::{Problem, Report, State};
-use crate::check::{CRITICAL, Finding, OK, UNKNOWN, WARNING, worst_code};
+use crate::check::{
+    CRITICAL, Finding, OK, REQUESTS_PER_TIMEOUT, UNKNOWN, WARNING, combine, worst_code,
+};
+use crate::deadline::{Deadline, TimedOut};
 
 /// The partition problems, with their severity.
 const PROBLEMS: [(Problem, u8); 4] = [
@@ -48,13 +54,24 @@ const BROKER_PROBLEMS: [(BrokerProblem, u8, &str); 7] = [
 /// The smallest quorum that survives a failure.
 const VOTERS_MIN: usize = 3;
 
-/// Returns the exit code and the description of the cluster's health. It is `OK` only if every
-/// broker has responded.
+/// Returns the exit code and the description of the cluster's health, within `timeout`. It is
+/// `OK` only if every broker has responded.
 ///
 /// # Errors
 /// Fails if the client settings are invalid, or the bootstrap servers reject them.
-pub(crate) fn check_health(target: &Target) -> anyhow::Result<Finding> {
-    let report = match Report::read(target) {
+pub(crate) fn check_health(target: &Target, timeout: Duration) -> anyhow::Result<Finding> {
+    // Read the report and the links at the same time, so that neither can use up the other's time.
+    let deadline = Deadline::after(timeout);
+    let limited = target.with_default_timeout(timeout / REQUESTS_PER_TIMEOUT);
+    let report = deadline.start(move || Report::read(&limited));
+    let mut links = link_findings(target, deadline);
+
+    let report = match report.wait() {
+        Err(error) if error.is::<TimedOut>() => {
+            let text = format!("the brokers and partitions could not be checked ({error})");
+            links.insert(0, Finding::new(UNKNOWN, text));
+            return Ok(combine(&links, ""));
+        }
         Err(error) if error.downcast_ref().is_some_and(is_outage) => {
             return Ok(Finding::new(CRITICAL, format!("{error:#}")));
         }
@@ -77,6 +94,12 @@ pub(crate) fn check_health(target: &Target) -> anyhow::Result<Finding> {
         }
     }
     findings.extend(broker_findings(&report));
+    let help = match (worst_code(&findings), worst_code(&links)) {
+        (_, OK) => "`tailwater cluster status`",
+        (OK, _) => "`tailwater links list`",
+        _ => "`tailwater cluster status` and `tailwater links list`",
+    };
+    findings.extend(links);
 
     let code = worst_code(&findings);
     let texts = Vec::from_iter(findings.into_iter().map(|finding| finding.text));
@@ -85,7 +108,7 @@ pub(crate) fn check_health(target: &Target) -> anyhow::Result<Finding> {
         let partitions = counted(report.snapshot.partitions().count(), "partition");
         [vec![brokers, partitions], texts].concat().join(", ")
     } else {
-        format!("{}; see `tailwater cluster status`", texts.join("; "))
+        format!("{}; see {help}", texts.join("; "))
     };
 
     // Append the counts as Nagios performance data, which follows a `|`.

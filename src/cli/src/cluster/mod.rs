@@ -8,6 +8,7 @@ mod brokers;
 mod bucket;
 mod expected;
 mod health;
+mod link_health;
 mod mover;
 mod planner_input;
 mod snapshot;

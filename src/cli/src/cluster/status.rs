@@ -266,22 +266,6 @@ impl Status {
     }
 }
 
-/// Returns the client configuration, with short timeouts unless the user has set them.
-fn config(target: &Target) -> anyhow::Result<Config> {
-    let mut config = target.config()?;
-    let defaults = Config::new(Vec::new());
-    for (timeout, default) in [
-        (&mut config.connect_timeout, defaults.connect_timeout),
-        (&mut config.request_timeout, defaults.request_timeout),
-        (&mut config.timeout, defaults.timeout),
-    ] {
-        if *timeout == default {
-            *timeout = TIMEOUT;
-        }
-    }
-    Ok(config)
-}
-
 /// Returns the value of `result`, or prints a warning that `what` is unknown.
 fn or_warn<T>(result: Result<T, Error>, what: &str) -> Option<T> {
     let warn = |error: &Error| notice!("warning: {what}: {error}");
@@ -400,7 +384,7 @@ impl Report {
     /// Reads the state of the cluster, and prints a warning for each problem and each part that is
     /// unknown.
     pub(super) fn read(target: &Target) -> anyhow::Result<Self> {
-        let config = config(target)?;
+        let config = target.with_default_timeout(TIMEOUT).config()?;
         let mut client = block_on(Client::connect(Thread::default(), config.clone()))?;
 
         // Only the metadata is required. Everything after it may be unavailable.

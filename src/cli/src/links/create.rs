@@ -13,9 +13,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use serde_json::json;
-use tailwater_client::{LinkConfigs, block_on};
+use tailwater_client::{ConfigChange, LinkConfigs, block_on};
+use tailwater_metadata::check_topic_name;
+use tailwater_metadata::config::{REMOTE_STORAGE_CONFIG, STORAGE_MODE_CONFIG};
 use tailwater_metadata::error_code::SECURITY_DISABLED;
-use tailwater_metadata::link::{LinkConfig, Pattern};
+use tailwater_metadata::link::{LinkConfig, Pattern, TOPIC_PREFIX_CONFIG};
 use tailwater_security::is_reserved_topic;
 use tailwater_settings::client::BlockingClient;
 use tailwater_settings::{interval, size};
@@ -63,6 +65,10 @@ struct Settings {
     /// Topics to mirror: comma-separated names, or a regular expression that matches whole names
     #[arg(long, value_name = "REGEX")]
     topics: Option<Pattern>,
+    /// Prefix for the names of the mirrors, such as 'east.', so that several sources can have
+    /// topics of the same name. It cannot change later
+    #[arg(long, value_name = "TEXT")]
+    prefix: Option<String>,
     /// Groups whose offsets in those topics are mirrored, or '' for none [default: all]
     #[arg(long, value_name = "REGEX")]
     groups: Option<String>,
@@ -81,6 +87,10 @@ struct Settings {
     /// Give new mirrors tiered storage, unless they are compacted [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     tiered: Option<bool>,
+    /// Storage mode of new mirrors, as in `topics create`. Compacted topics are always local
+    /// [default: local]
+    #[arg(long, value_name = "MODE", value_parser = ["local", "hybrid", "diskless"], conflicts_with = "tiered")]
+    storage_mode: Option<String>,
     /// Maximum bytes that each broker fetches per second, such as 50MiB [default: 0, unlimited]
     #[arg(long, value_name = "SIZE", value_parser = |text: &str| size(text.trim_end_matches("/s")))]
     rate: Option<u64>,
@@ -94,7 +104,7 @@ struct Settings {
 }
 
 const PLAN_COLUMNS: [Column; 4] = [
-    Column("topic", "topic name"),
+    Column("topic", "name of the mirror"),
     Column("partitions", "partition count"),
     Column("offsets", "number of offsets to copy"),
     Column("message", "reason why the topic cannot be mirrored now"),
@@ -117,6 +127,7 @@ impl Settings {
                     .as_ref()
                     .map(|pattern| pattern.text().to_owned()),
             ),
+            (TOPIC_PREFIX_CONFIG, self.prefix.clone()),
             ("groups", self.groups.clone()),
             ("secret", self.secret.clone()),
             (
@@ -129,9 +140,10 @@ impl Settings {
                 self.quotas.map(|enabled| enabled.to_string()),
             ),
             (
-                "remote.storage.enable",
+                REMOTE_STORAGE_CONFIG,
                 self.tiered.map(|enabled| enabled.to_string()),
             ),
+            (STORAGE_MODE_CONFIG, self.storage_mode.clone()),
             ("bytes.per.second", self.rate.map(|rate| rate.to_string())),
             (
                 "refresh.ms",
@@ -200,9 +212,10 @@ impl Create {
 
         let mut rows = Vec::new();
         for (name, topic) in &remote.topics {
-            if (topic.is_internal && !is_reserved_topic(name)) || !config.selects(name) {
+            let is_internal = topic.is_internal && !is_reserved_topic(name);
+            let Some(name) = config.mirror_name(name).filter(|_| !is_internal) else {
                 continue;
-            }
+            };
 
             // The number of offsets is known only if every partition has reported its bounds.
             let bounds = block_on(source.bounds(topic))?;
@@ -211,13 +224,15 @@ impl Create {
                 .map(|offsets| offsets.end.saturating_sub(offsets.start));
             let offsets = (bounds.len() == topic.partitions.len())
                 .then(|| lengths.fold(0, i64::saturating_add));
-            let message = if local.topics.contains_key(name) {
+            let message = if local.topics.contains_key(name.as_str()) {
                 Some("this cluster already has a topic with this name")
+            } else if check_topic_name(&name).is_err() {
+                Some("the name is too long with its prefix")
             } else {
                 offsets.is_none().then_some("a partition has no leader")
             };
             rows.push(vec![
-                json!(**name),
+                json!(name),
                 json!(topic.partitions.len()),
                 json!(offsets),
                 json!(message),
@@ -226,9 +241,8 @@ impl Create {
 
         // Warn of likely mistakes in the arguments.
         for name in config
-            .topics
-            .names()
-            .filter(|name| !remote.topics.contains_key(*name))
+            .named_source_topics()
+            .filter(|name| !remote.topics.contains_key(name.as_str()))
         {
             notice!(
                 "warning: topic {name} does not exist on the source, or this user may not \
@@ -265,7 +279,22 @@ impl Alter {
                 !values.is_empty(),
                 Usage("nothing to change: see --help for the settings".to_owned())
             );
-            link.set(values, self.dry_run)?;
+
+            // Two keys select the storage mode, so the key that is given replaces the other.
+            let mut changes = Vec::new();
+            for (given, other) in [
+                (STORAGE_MODE_CONFIG, REMOTE_STORAGE_CONFIG),
+                (REMOTE_STORAGE_CONFIG, STORAGE_MODE_CONFIG),
+            ] {
+                if values.contains_key(given) {
+                    changes.push(ConfigChange::Reset(other.to_owned()));
+                }
+            }
+            for (key, value) in values {
+                changes.push(ConfigChange::Set(key, value));
+            }
+
+            link.alter(&changes, self.dry_run)?;
             self.settings.warn_of_unenforced_acls(link.client);
             Ok(report_change(
                 self.dry_run,

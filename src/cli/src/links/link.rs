@@ -144,7 +144,11 @@ impl<'a> Link<'a> {
         self.alter(&changes, only_validate)
     }
 
-    fn alter(&mut self, changes: &[ConfigChange], only_validate: bool) -> Result<(), Error> {
+    pub(super) fn alter(
+        &mut self,
+        changes: &[ConfigChange],
+        only_validate: bool,
+    ) -> Result<(), Error> {
         block_on(self.client.alter_link(self.name, changes, only_validate))
     }
 

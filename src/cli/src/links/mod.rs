@@ -22,7 +22,6 @@ mod verify;
 use anyhow::ensure;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use tailwater_client::block_on;
 use tailwater_metadata::link::{
     LinkAction, LinkConfig, LinkStatus, Pattern, TopicState, TopicStatus,
 };
@@ -90,8 +89,8 @@ pub(crate) struct LinkArgs {
 /// The option that limits a command to some topics of a link.
 #[derive(Debug, Args)]
 struct TopicSelection {
-    /// Only these topics: comma-separated names, or a regular expression that matches whole names
-    /// [default: all]
+    /// Only these topics: comma-separated names, or a regular expression that matches whole names,
+    /// as in this cluster [default: all]
     #[arg(long, value_name = "REGEX")]
     topics: Option<Pattern>,
 }
@@ -101,7 +100,7 @@ const LIST_COLUMNS: [Column; 6] = [
     Column("source", "bootstrap servers of the source cluster"),
     Column(
         "state",
-        "mirroring, idle (it has no mirrors), switching, paused or failing",
+        "mirroring, idle (it has no mirrors), switching, paused, failing or unknown",
     ),
     Column("mirrors", "number of topics that are read-only copies"),
     Column("lag", "number of offsets not yet copied, if known"),
@@ -208,7 +207,17 @@ impl TopicSelection {
 fn list_rows(client: &mut BlockingClient) -> anyhow::Result<Vec<Row>> {
     let mut rows = Vec::new();
     for name in link_names(client)? {
-        let status: LinkStatus = serde_json::from_str(&block_on(client.link_status(&name))?)?;
+        let mut link = Link {
+            client: &mut *client,
+            name: &name,
+        };
+        let status = match link.status() {
+            Ok(status) => status,
+            Err(error) => {
+                rows.push(unknown_row(&name, &error));
+                continue;
+            }
+        };
         rows.push(vec![
             json!(name),
             json!(status.source),
@@ -219,6 +228,18 @@ fn list_rows(client: &mut BlockingClient) -> anyhow::Result<Vec<Row>> {
         ]);
     }
     Ok(rows)
+}
+
+/// Returns the row of a link whose status could not be read.
+fn unknown_row(link: &str, error: &anyhow::Error) -> Row {
+    vec![
+        json!(link),
+        Value::Null,
+        json!("unknown"),
+        Value::Null,
+        Value::Null,
+        json!(format!("{error:#}")),
+    ]
 }
 
 /// Prints a link's source and its *notes*, which are warnings about what it does not copy. Returns

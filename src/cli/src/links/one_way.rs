@@ -18,14 +18,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use tailwater_client::{Error, OffsetLookup, OffsetQuery, block_on};
-use tailwater_metadata::link::{LinkAction, TopicState, TopicStatus};
+use tailwater_metadata::link::{LinkAction, TopicPrefixes, TopicState, TopicStatus};
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::notice;
 
 use super::link::{FOLLOWING, Link, names_in, require_ends};
 use super::report_promotion;
 
-/// The offset of each partition, by topic.
+/// The offset of each partition, by the local name of its topic.
 type Ends = BTreeMap<String, Vec<i64>>;
 
 /// Promotes `topics` and returns their new status. Fails if the source has records that the
@@ -33,13 +33,15 @@ type Ends = BTreeMap<String, Vec<i64>>;
 pub(super) fn switch(
     link: &mut Link<'_>,
     source: &mut BlockingClient,
+    prefixes: &TopicPrefixes,
     topics: &[TopicStatus],
     quiet: Duration,
     timeout: Duration,
 ) -> anyhow::Result<Vec<TopicStatus>> {
     let mirrors = names_in(topics, &[TopicState::Following]);
     if !mirrors.is_empty() {
-        catch_up(link, source, &mirrors, quiet, timeout).context("nothing was promoted")?;
+        catch_up(link, source, prefixes, &mirrors, quiet, timeout)
+            .context("nothing was promoted")?;
     }
 
     let names: Vec<_> = topics.iter().map(|topic| topic.topic.clone()).collect();
@@ -49,7 +51,7 @@ pub(super) fn switch(
     report_promotion(topics, false);
 
     // Check that the source accepted nothing while the mirrors were being promoted.
-    let ends = end_offsets(source, &names, OffsetQuery::HighWatermark)
+    let ends = end_offsets(source, prefixes, &names, OffsetQuery::HighWatermark)
         .context("cannot check the source for late writes: repeat the command")?;
     for topic in &promoted {
         ensure!(
@@ -76,14 +78,15 @@ pub(super) fn switch(
 fn catch_up(
     link: &mut Link<'_>,
     source: &mut BlockingClient,
+    prefixes: &TopicPrefixes,
     mirrors: &[String],
     quiet: Duration,
     timeout: Duration,
 ) -> anyhow::Result<()> {
-    let ends = end_offsets(source, mirrors, OffsetQuery::HighWatermark)?;
+    let ends = end_offsets(source, prefixes, mirrors, OffsetQuery::HighWatermark)?;
     notice!("checking that the source receives no writes for {quiet:?}");
     sleep(quiet);
-    check_idle(source, mirrors, &ends)?;
+    check_idle(source, prefixes, mirrors, &ends)?;
 
     let deadline = Instant::now() + timeout;
     let caught_up = link.wait_for_topics("catching up", mirrors, FOLLOWING, deadline, |mirror| {
@@ -91,15 +94,20 @@ fn catch_up(
     });
     let synced = caught_up.and_then(|_| link.sync(deadline));
     // Report a write to the source first, because a write also explains a timeout.
-    check_idle(source, mirrors, &ends).and(synced)
+    check_idle(source, prefixes, mirrors, &ends).and(synced)
 }
 
 /// Checks that the source still ends at `ends`, and has no open transaction.
-fn check_idle(source: &mut BlockingClient, topics: &[String], ends: &Ends) -> anyhow::Result<()> {
+fn check_idle(
+    source: &mut BlockingClient,
+    prefixes: &TopicPrefixes,
+    topics: &[String],
+    ends: &Ends,
+) -> anyhow::Result<()> {
     // The client reads committed records, so `Latest` is the last stable offset. It is below the
     // high watermark while a transaction is open.
-    let stable = end_offsets(source, topics, OffsetQuery::Latest)?;
-    let current = end_offsets(source, topics, OffsetQuery::HighWatermark)?;
+    let stable = end_offsets(source, prefixes, topics, OffsetQuery::Latest)?;
+    let current = end_offsets(source, prefixes, topics, OffsetQuery::HighWatermark)?;
     if let Some(name) = topics.iter().find(|name| current[*name] != ends[*name]) {
         bail!("{name} is still receiving writes on the source: stop its producers");
     }
@@ -111,13 +119,15 @@ fn check_idle(source: &mut BlockingClient, topics: &[String], ends: &Ends) -> an
     Ok(())
 }
 
-/// Returns the offset at `query` of every partition of the source's `topics`.
+/// Returns the offset at `query` of every source partition of the mirrors `topics`.
 fn end_offsets(
     source: &mut BlockingClient,
+    prefixes: &TopicPrefixes,
     topics: &[String],
     query: OffsetQuery,
 ) -> anyhow::Result<Ends> {
-    let names: Vec<_> = topics.iter().map(String::as_str).collect();
+    let names = Vec::from_iter(topics.iter().map(|name| prefixes.source_name(name)));
+    let names: Vec<_> = names.iter().map(String::as_str).collect();
     let cluster = block_on(source.describe(Some(&names)))?;
 
     let mut requested = Vec::new();
@@ -144,5 +154,8 @@ fn end_offsets(
             .with_context(|| format!("the source reports no end offset of {topic}-{partition}"))?;
         ends.entry(topic.to_string()).or_default().push(offset);
     }
-    Ok(ends)
+
+    let to_local =
+        |(name, offsets): (String, Vec<i64>)| Some((prefixes.local_name(&name)?, offsets));
+    Ok(ends.into_iter().filter_map(to_local).collect())
 }

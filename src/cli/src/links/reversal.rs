@@ -38,7 +38,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use tailwater_client::{Cluster, block_on};
-use tailwater_metadata::link::{LinkAction, LinkConfig, PromotedTopic, TopicState, TopicStatus};
+use tailwater_metadata::config::{REMOTE_STORAGE_CONFIG, STORAGE_MODE_CONFIG};
+use tailwater_metadata::link::{
+    LinkAction, LinkConfig, PromotedTopic, SOURCE_PREFIX_CONFIG, TOPIC_PREFIX_CONFIG,
+    TopicPrefixes, TopicState, TopicStatus,
+};
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::{counted, notice};
 
@@ -78,6 +82,9 @@ pub(super) struct Reversal<'a> {
     destination: Link<'a>,
     /// The reverse link, which need not exist yet.
     source: Link<'a>,
+    /// The link's prefixes. Arguments name topics as the destination does, and requests to the
+    /// source map them with [`Self::at_source`].
+    prefixes: &'a TopicPrefixes,
     args: &'a ReverseArgs,
     timeout: Duration,
 }
@@ -86,6 +93,7 @@ impl<'a> Reversal<'a> {
     pub(super) fn new(
         link: &'a mut Link<'_>,
         source: &'a mut BlockingClient,
+        prefixes: &'a TopicPrefixes,
         args: &'a ReverseArgs,
         timeout: Duration,
     ) -> Self {
@@ -98,9 +106,15 @@ impl<'a> Reversal<'a> {
                 client: &mut *link.client,
                 name: link.name,
             },
+            prefixes,
             args,
             timeout,
         }
+    }
+
+    /// Returns the names that the destination's `topics` have on the source.
+    fn at_source(&self, topics: &[String]) -> Vec<String> {
+        Vec::from_iter(topics.iter().map(|name| self.prefixes.source_name(name)))
     }
 
     /// Takes the remaining steps for `topics`, and returns their new status on the destination.
@@ -139,7 +153,10 @@ impl<'a> Reversal<'a> {
         notice!("restart the applications with this cluster's address");
 
         // Turn the source's frozen topics into mirrors of the promoted topics.
-        let topics = promoted.iter().map(promoted_topic).collect();
+        let topics = promoted
+            .iter()
+            .map(|topic| promoted_topic(topic, self.prefixes))
+            .collect();
         self.source
             .perform(&LinkAction::Reverse { cluster_id, topics })
             .context("this cluster is writable, but the source does not mirror it yet")?;
@@ -192,14 +209,18 @@ impl<'a> Reversal<'a> {
             self.source.wait_for_earlier_actions()?;
         }
         let mut frozen = self.source_topics()?;
-        frozen.retain(|topic| topic.state == TopicState::Frozen && topics.contains(&topic.topic));
+        let names = self.at_source(topics);
+        frozen.retain(|topic| topic.state == TopicState::Frozen && names.contains(&topic.topic));
         if frozen.is_empty() {
             notice!("no topic is frozen on the source");
             return Ok(false);
         }
 
         // Fence the mirrors first, so that a concurrent switchover can no longer promote them.
-        let names = frozen.iter().map(|topic| topic.topic.clone()).collect();
+        let names = frozen
+            .iter()
+            .filter_map(|topic| self.prefixes.local_name(&topic.topic))
+            .collect();
         self.destination.perform(&LinkAction::Fence(names))?;
         let expected = frozen.iter().map(TopicStatus::precondition).collect();
         self.source.perform(&LinkAction::UnfreezeIf(expected))?;
@@ -220,8 +241,9 @@ impl<'a> Reversal<'a> {
         let mut read_only = self.source_topics()?;
         read_only.retain(|topic| topic.state == TopicState::Frozen || topic.state.is_mirror());
         for name in names_in(topics, &[TopicState::Promoting, TopicState::Promoted]) {
+            let source_name = self.prefixes.source_name(&name);
             ensure!(
-                read_only.iter().any(|topic| topic.topic == name),
+                read_only.iter().any(|topic| topic.topic == source_name),
                 "{name} is writable on both clusters, as after a failover: see `tailwater links \
                  verify`, or select the other topics with --topics"
             );
@@ -291,7 +313,15 @@ impl<'a> Reversal<'a> {
         // direction.
         configs.remove("secret");
         // The source may have no bucket.
-        configs.remove("remote.storage.enable");
+        configs.remove(REMOTE_STORAGE_CONFIG);
+        configs.remove(STORAGE_MODE_CONFIG);
+
+        // Swap the prefixes, so that the source's topics keep their names.
+        let local = configs.remove(TOPIC_PREFIX_CONFIG);
+        let source = configs.remove(SOURCE_PREFIX_CONFIG);
+        configs.extend(local.map(|prefix| (SOURCE_PREFIX_CONFIG.to_owned(), prefix)));
+        configs.extend(source.map(|prefix| (TOPIC_PREFIX_CONFIG.to_owned(), prefix)));
+
         if let Some(secret) = &self.args.reverse_secret {
             configs.insert("secret".to_owned(), secret.clone());
         }
@@ -303,8 +333,12 @@ impl<'a> Reversal<'a> {
     fn check_reverse_link(&mut self, cluster: &Cluster, mirrors: &[String]) -> anyhow::Result<()> {
         let config = LinkConfig::parse(&self.source.configs()?)?;
         ensure!(!config.is_paused, "it is paused");
-        for name in mirrors {
-            ensure!(config.selects(name), "it does not select {name}");
+        ensure!(
+            config.prefixes == self.prefixes.reversed(),
+            "its topic prefixes do not reverse those of this link"
+        );
+        for name in self.at_source(mirrors) {
+            ensure!(config.selects(&name), "it does not select {name}");
         }
 
         self.source
@@ -325,8 +359,10 @@ impl<'a> Reversal<'a> {
             counted(mirrors.len(), "topic")
         );
         let deadline = Instant::now() + self.timeout;
-        self.source.perform(&LinkAction::Freeze(mirrors.to_vec()))?;
-        let ends = self.frozen_ends(mirrors, deadline)?;
+        let originals = self.at_source(mirrors);
+        self.source
+            .perform(&LinkAction::Freeze(originals.clone()))?;
+        let ends = self.frozen_ends(&originals, deadline)?;
 
         let by_topic: BTreeMap<_, _> = mirrors.iter().zip(&ends).collect();
         self.destination.wait_for_topics(
@@ -341,7 +377,7 @@ impl<'a> Reversal<'a> {
         // Check the source's end offsets again. `links unfreeze` does not fence the mirrors, so it
         // may have made the source writable in the meantime.
         ensure!(
-            self.frozen_ends(mirrors, deadline)? == ends,
+            self.frozen_ends(&originals, deadline)? == ends,
             "the source has accepted more records"
         );
         Ok(())
@@ -377,9 +413,9 @@ fn require_small_lag(mirror: &TopicStatus) -> Result<(), NotReady> {
     }
 }
 
-fn promoted_topic(status: &TopicStatus) -> PromotedTopic {
+fn promoted_topic(status: &TopicStatus, prefixes: &TopicPrefixes) -> PromotedTopic {
     PromotedTopic {
-        topic: status.topic.clone(),
+        topic: prefixes.source_name(&status.topic),
         topic_id: status.topic_id,
         source_topic_id: status.source_topic_id,
         ends: status

@@ -96,12 +96,12 @@ pub(super) fn check_identity(
     // A recreated topic has another ID. A nil ID means that the link does not know the original's
     // ID.
     for mirror in topics {
-        let name = &*mirror.topic;
+        let name = status.prefixes.source_name(&mirror.topic);
         let id = mirror.source_topic_id;
         ensure!(
             cluster
                 .topics
-                .get(name)
+                .get(name.as_str())
                 .is_some_and(|topic| topic.id == id || id.is_nil()),
             "the source's topic {name} was deleted or recreated, or this user may not describe \
              it: select the others with --topics"

@@ -21,7 +21,7 @@ use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use serde_json::json;
 use tailwater_client::{Error, block_on};
-use tailwater_metadata::link::{TopicState, TopicStatus};
+use tailwater_metadata::link::{TopicPrefixes, TopicState, TopicStatus};
 use tailwater_settings::client::BlockingClient;
 use tailwater_settings::interval;
 use tailwater_terminal::table::{Column, Row};
@@ -82,7 +82,14 @@ impl Switchover {
         let mut source = source::connect(&self.source.target(&status))?;
         source::check_identity(&mut source, &status, &topics)?;
         let names: Vec<_> = topics.into_iter().map(|topic| topic.topic).collect();
-        Reversal::new(link, &mut source, &self.reverse, self.timeout).cancel(&names)
+        Reversal::new(
+            link,
+            &mut source,
+            &status.prefixes,
+            &self.reverse,
+            self.timeout,
+        )
+        .cancel(&names)
     }
 
     fn switch(&self, link: &mut Link<'_>) -> anyhow::Result<Vec<Row>> {
@@ -115,13 +122,27 @@ impl Switchover {
             links.is_some()
         };
         let promoted = if reverses {
-            Reversal::new(link, &mut source, &self.reverse, self.timeout).run(&topics)?
+            Reversal::new(
+                link,
+                &mut source,
+                &status.prefixes,
+                &self.reverse,
+                self.timeout,
+            )
+            .run(&topics)?
         } else {
-            one_way::switch(link, &mut source, &topics, self.quiet, self.timeout)?
+            one_way::switch(
+                link,
+                &mut source,
+                &status.prefixes,
+                &topics,
+                self.quiet,
+                self.timeout,
+            )?
         };
 
         // Report what is left for the user to do.
-        if let Err(error) = warn_of_consumers(&mut source, &promoted) {
+        if let Err(error) = warn_of_consumers(&mut source, &status.prefixes, &promoted) {
             notice!("warning: cannot check for consumers on the source: {error}");
         }
         let remaining = names_in(&link.status()?.topics, &[TopicState::Following]);
@@ -166,14 +187,23 @@ fn check_state(topic: &TopicStatus) -> anyhow::Result<()> {
 }
 
 /// Warns of each group that still has members on the source that are assigned one of `topics`.
-fn warn_of_consumers(source: &mut BlockingClient, topics: &[TopicStatus]) -> Result<(), Error> {
+fn warn_of_consumers(
+    source: &mut BlockingClient,
+    prefixes: &TopicPrefixes,
+    topics: &[TopicStatus],
+) -> Result<(), Error> {
+    let names = Vec::from_iter(
+        topics
+            .iter()
+            .map(|topic| prefixes.source_name(&topic.topic)),
+    );
     for listed in block_on(source.list_groups())?
         .iter()
         .filter(|group| group.state != "Empty")
     {
         let group = block_on(source.describe_group(&listed.group))?;
         let mut assigned = group.members.iter().flat_map(|member| &member.assigned);
-        if assigned.any(|partition| topics.iter().any(|topic| *topic.topic == *partition.topic)) {
+        if assigned.any(|partition| names.iter().any(|name| **name == *partition.topic)) {
             notice!(
                 "warning: group {} still has members on the source; whatever they consume from \
                  now on may be consumed again on this cluster",

@@ -139,7 +139,8 @@ impl Verify {
         let mut rows = Vec::new();
         for topic in self.selection.of(&status)? {
             let mut mirror_side = Side::open(&self.args.cluster_args.target, &topic.topic)?;
-            let mut source_side = Side::open(&self.source.target(&status), &topic.topic)
+            let source_name = status.prefixes.source_name(&topic.topic);
+            let mut source_side = Side::open(&self.source.target(&status), &source_name)
                 .context(SourceUnreachable)?;
             if let Err(error) = compare_topic(&topic, &mut mirror_side, &mut source_side, &mut rows)
             {
@@ -168,7 +169,7 @@ fn compare_topic(
             .topic_config_value(&topic.topic, "cleanup.policy"),
     )?;
     let is_compacted = policy.is_some_and(|policy| policy.contains("compact"));
-    let source_partitions = block_on(source_side.client.topic(&topic.topic))?
+    let source_partitions = block_on(source_side.client.topic(&source_side.topic))?
         .partitions
         .len() as i32;
     let mirror_partitions = match topic.state {

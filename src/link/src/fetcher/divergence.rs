@@ -107,7 +107,7 @@ pub(super) async fn compare(
         .with_current_leader_epoch(position.leader.epoch)
         .with_leader_epoch(position.last_epoch);
     let topic = OffsetForLeaderTopic::default()
-        .with_topic(topic_name(&fetch_state.topic))
+        .with_topic(topic_name(&fetch_state.source_topic))
         .with_partitions(vec![partition]);
     let request = OffsetForLeaderEpochRequest::default()
         .with_replica_id(BrokerId(-1))
@@ -127,8 +127,8 @@ pub(super) async fn compare(
 }
 
 /// Fails if a truncation would remove offsets that must be kept. A mirror may lose records only
-/// with `on.source.loss=follow`. A tiered mirror never may, because its uploaded segments would
-/// then conflict with the log.
+/// with `on.source.loss=follow`. A tiered or diskless mirror never may, because its records in
+/// the bucket would then conflict with the log.
 pub(super) fn check_loss(
     fetch: &PartitionFetch,
     truncation: Truncation,
@@ -217,7 +217,7 @@ async fn list_offset(
         .with_current_leader_epoch(epoch)
         .with_timestamp(timestamp);
     let topic = ListOffsetsTopic::default()
-        .with_name(topic_name(&fetch.fetch_state.topic))
+        .with_name(topic_name(&fetch.fetch_state.source_topic))
         .with_partitions(vec![partition]);
     let request = ListOffsetsRequest::default()
         .with_replica_id(BrokerId(-1))

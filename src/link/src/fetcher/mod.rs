@@ -93,6 +93,9 @@ pub(crate) async fn run(shard: Rc<ShardLink>, node: i32) {
 
         // Leave out the partitions that are backing off or otherwise must not be fetched.
         let fetch = |fetch_state: Rc<MirrorFetchState>| {
+            if !fetch_state.replica.has_room_for_copies() {
+                return None;
+            }
             Some(PartitionFetch {
                 position: fetch_state.position()?,
                 fetch_state,
@@ -238,6 +241,7 @@ impl Fetcher {
             let Some(data) = partition_data else {
                 if omitted_are_unchanged {
                     fetch.fetch_state.record_response(None, requested_at);
+                    fetch.fetch_state.catch_up_log_start();
                 }
                 continue;
             };
@@ -302,11 +306,15 @@ impl Fetcher {
             let synced = replica.sync().await;
             fetch_state.record_response(Some(fetched.source), requested_at);
 
-            // This wait only paces the fetches, so its outcome does not matter.
-            _ = replica
-                .wait_committed(replica.log_end(), Acks::All)
-                .with_deadline(deadline)
-                .await;
+            // This wait only paces the fetches, so its outcome does not matter. The room in the
+            // journal paces a diskless mirror, so that the other mirrors do not wait for the
+            // bucket.
+            if !replica.is_diskless() {
+                _ = replica
+                    .wait_committed(replica.log_end(), Acks::All)
+                    .with_deadline(deadline)
+                    .await;
+            }
             match fetched.problem.or(synced.err().map(LinkError::from)) {
                 Some(problem) => self.fail(fetched.fetch, problem).await,
                 None => fetch_state.succeed(),
@@ -409,7 +417,7 @@ fn match_responses<'a>(
         let (id, name) = if version >= IDS_FROM {
             (fetch_state.source_id(), "")
         } else {
-            (Uuid::nil(), &*fetch_state.topic)
+            (Uuid::nil(), &*fetch_state.source_topic)
         };
         found.get(&(id, name, fetch_state.index())).copied()
     };
@@ -514,8 +522,9 @@ impl<'a> FetchedBatches<'a> {
             validate::verify_crc(header, &batch).await?;
 
             // If the source's log starts inside this batch, restart the empty log at the batch's
-            // start, and move the log start offset back afterwards.
-            let holds_start = header.base_offset < end.offset;
+            // start, and move the log start offset back afterwards. A diskless partition does both
+            // in its append.
+            let holds_start = header.base_offset < end.offset && !replica.is_diskless();
             if holds_start {
                 let restart = Truncation::RestartAt(header.base_offset);
                 Box::pin(divergence::truncate(self.fetch, restart)).await?;

@@ -1,7 +1,8 @@
 //! The configuration keys of a *link*, which mirrors topics from another cluster, its *source*.
 
-use super::REMOTE_STORAGE_CONFIG;
 use super::key::{ANY, BOOLEAN, Check, INT, Key, LONG, STRING, at_least, between};
+use super::{REMOTE_STORAGE_CONFIG, STORAGE_MODE_CONFIG};
+use crate::link::{SOURCE_PREFIX_CONFIG, TOPIC_PREFIX_CONFIG};
 
 pub(super) const LINK_KEYS: &[Key] = &[
     Key::works_null(
@@ -61,6 +62,21 @@ pub(super) const LINK_KEYS: &[Key] = &[
         "The client properties file for the source, in each node's --link-secrets-dir.",
     ),
     Key::works(
+        SOURCE_PREFIX_CONFIG,
+        STRING,
+        "",
+        ANY,
+        "The prefix that is removed from the source's topic names. Topics without it are not \
+         mirrored. A switchover sets it on the reverse link. It cannot change.",
+    ),
+    Key::works_null(
+        STORAGE_MODE_CONFIG,
+        STRING,
+        Check::OneOf(&["local", "hybrid", "diskless"]),
+        "The storage mode of new mirrors, unless they are compacted. By default, \
+         remote.storage.enable selects local or hybrid.",
+    ),
+    Key::works(
         "sync.acls",
         BOOLEAN,
         "false",
@@ -80,6 +96,13 @@ pub(super) const LINK_KEYS: &[Key] = &[
         "true",
         ANY,
         "Whether _schemas is mirrored.",
+    ),
+    Key::works(
+        TOPIC_PREFIX_CONFIG,
+        STRING,
+        "",
+        ANY,
+        "The prefix that is added to the names of the mirrors. It cannot change.",
     ),
     Key::works_null(
         "topics",

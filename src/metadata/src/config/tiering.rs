@@ -95,7 +95,7 @@ pub(crate) fn check_mode_change(old: &Overrides, new: &Overrides) -> Result<(), 
 }
 
 /// Checks that no other key contradicts the storage mode.
-fn check_mode(overrides: &Overrides) -> Result<(), MetadataError> {
+pub(crate) fn check_mode(overrides: &Overrides) -> Result<(), MetadataError> {
     let copy_disable = "remote.log.copy.disable";
     let key = match overrides.get(REMOTE_STORAGE_CONFIG) {
         Some(value) if (value == "true") != is_tiered(overrides) => REMOTE_STORAGE_CONFIG,

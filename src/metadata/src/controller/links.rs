@@ -27,8 +27,8 @@ use super::Controller;
 use crate::config::{ConfigChange, Overrides, ResourceKind};
 use crate::limits::check_name;
 use crate::link::{
-    FAILOVER_CONFIG, FROZEN_CONFIG, IMPORTS_MAX, ImportKind, LinkAction, LinkConfig, PromotedTopic,
-    REVISION_CONFIG, TopicRevision, imports_resource, revision_of,
+    FAILOVER_CONFIG, FROZEN_CONFIG, IMPORTS_MAX, ImportKind, LinkAction, LinkConfig, MirrorStorage,
+    PromotedTopic, REVISION_CONFIG, TopicRevision, imports_resource, revision_of,
 };
 use crate::{
     MetadataError, MetadataRecord, Origin, PartitionState, Phase, Topic, check_topic_name,
@@ -68,8 +68,21 @@ impl Controller {
             return Ok(());
         }
 
-        if LinkConfig::parse(&values)?.is_tiered && !image.settings().has_remote_storage() {
-            return reject("Tiered mirrors need a broker with --remote-storage.".to_owned());
+        let config = LinkConfig::parse(&values)?;
+        if config.storage != MirrorStorage::Local && !image.settings().has_remote_storage() {
+            return reject(
+                "Tiered and diskless mirrors need a broker with --remote-storage.".to_owned(),
+            );
+        }
+
+        // The prefixes are all that tells which source topic a mirror has.
+        if image
+            .link(name)
+            .is_ok_and(|old| old.prefixes != config.prefixes)
+        {
+            return reject(format!(
+                "The topic prefixes of link {name} cannot change. Create another link instead."
+            ));
         }
         if image.link(name).is_err() && image.links().count() >= LINKS_MAX {
             return reject(format!("There can be at most {LINKS_MAX} links."));
@@ -389,12 +402,6 @@ impl Controller {
 fn check_freezable(topic: &Topic, link: &str) -> Result<(), MetadataError> {
     if topic.is_internal() {
         Err(rejected(topic, "is internal"))
-    } else if topic.config.is_diskless {
-        Err(rejected(
-            topic,
-            "is diskless and cannot become a mirror. Stop its producers, and fail over once there \
-             is no lag",
-        ))
     } else if topic.mirror().is_none() && topic.link() == Some(link) {
         Ok(())
     } else {

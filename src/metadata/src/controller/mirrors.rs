@@ -17,7 +17,7 @@ use tailwater_mutant::{self as mutant, Mutant};
 use uuid::Uuid;
 
 use super::{Controller, REQUEST_PARTITIONS_MAX, too_many_partitions};
-use crate::config::{Overrides, REMOTE_STORAGE_CONFIG, TopicConfig, check_stored_topic};
+use crate::config::{Overrides, TopicConfig, check_stored_topic, tiering};
 use crate::limits::check_name;
 use crate::link::{
     FAILOVER_CONFIG, FROZEN_CONFIG, HISTORY_CONFIG, LinkConfig, MirrorMarks,
@@ -25,6 +25,7 @@ use crate::link::{
 };
 use crate::record::MetadataRecord;
 use crate::request::MirrorRequest;
+use crate::topic_name::{can_collide, collide};
 use crate::{
     CreateTopic, Handover, MetadataError, Origin, PartitionState, Phase, Requester, Topic,
     check_topic_name,
@@ -37,7 +38,7 @@ const SOURCE_EPOCH_MAX: i32 = i32::MAX / 2;
 /// A topic's metadata in the source cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SourceTopic {
-    /// The topic's name, which is the same in both clusters.
+    /// The topic's name in this cluster.
     pub name: Arc<str>,
     /// The source topic's identity, with one leader epoch per partition. The epochs of partitions
     /// that already exist locally are ignored.
@@ -253,19 +254,34 @@ impl Controller {
             )));
         }
 
-        if link.is_tiered && !TopicConfig::resolve(image.settings(), &overrides).compact {
-            overrides.insert(REMOTE_STORAGE_CONFIG.to_owned(), "true".to_owned());
+        if can_collide(&name)
+            && let Some(other) = image.topics().find(|other| collide(&other.name, &name))
+        {
+            return Err(MetadataError::InvalidTopic(format!(
+                "Topic '{name}' collides with existing topic: {}",
+                other.name
+            )));
+        }
+
+        // A compacted topic can be neither tiered nor diskless, so its mirror is always local.
+        if !TopicConfig::resolve(image.settings(), &overrides).compact {
+            link.storage.add_to(&mut overrides);
         }
         self.check_tiering(&name, &Overrides::new(), &overrides)?;
         let _ = self.admit_topic_configs(id, &overrides, &Requester::Administrator)?;
 
-        // In a cluster, place the replicas with the default replication factor.
+        // In a cluster, place the replicas with the default replication factor. A diskless
+        // partition has one replica.
         let mut states = Vec::new();
         if self.is_clustered() {
             let layout = CreateTopic {
                 name: name.to_string(),
                 num_partitions: partition_count(&origin),
-                replication_factor: -1,
+                replication_factor: if tiering::is_diskless(&overrides) {
+                    1
+                } else {
+                    -1
+                },
                 assignments: Vec::new(),
                 configs: Vec::new(),
             };

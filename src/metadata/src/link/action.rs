@@ -76,7 +76,7 @@ pub fn revision_of(topic: &Topic) -> u64 {
 /// the copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PromotedTopic {
-    /// The name of both topics.
+    /// The name of the frozen topic.
     pub topic: String,
     /// The ID of the copy.
     pub topic_id: Uuid,

@@ -9,9 +9,45 @@ use std::time::Duration;
 
 use tailwater_security::is_reserved_topic;
 
-use super::Pattern;
-use crate::config::{Overrides, REMOTE_STORAGE_CONFIG, link_default};
+use super::prefixes::{is_valid_prefix, with_prefix};
+use super::{Pattern, SOURCE_PREFIX_CONFIG, TOPIC_PREFIX_CONFIG, TopicPrefixes};
+use crate::config::{Overrides, REMOTE_STORAGE_CONFIG, STORAGE_MODE_CONFIG, link_default, tiering};
 use crate::{MetadataError, OFFSETS_TOPIC, TRANSACTIONS_TOPIC, check_topic_name};
+
+/// The storage mode that a link gives to new mirrors, unless they are compacted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MirrorStorage {
+    /// On the replicas' disks.
+    Local,
+    /// On the replicas' disks, and later in the bucket.
+    Hybrid,
+    /// Directly in the bucket.
+    Diskless,
+}
+
+impl MirrorStorage {
+    /// Reads `storage.mode` and `remote.storage.enable`, which mean the same as on a topic.
+    fn parse(values: &Overrides) -> Result<Self, MetadataError> {
+        tiering::check_mode(values)?;
+        Ok(if tiering::is_diskless(values) {
+            Self::Diskless
+        } else if tiering::is_tiered(values) {
+            Self::Hybrid
+        } else {
+            Self::Local
+        })
+    }
+
+    /// Adds the key that selects this mode to the overrides of a new mirror.
+    pub(crate) fn add_to(self, overrides: &mut Overrides) {
+        let (key, value) = match self {
+            Self::Local => return,
+            Self::Hybrid => (REMOTE_STORAGE_CONFIG, "true"),
+            Self::Diskless => (STORAGE_MODE_CONFIG, "diskless"),
+        };
+        overrides.insert(key.to_owned(), value.to_owned());
+    }
+}
 
 /// The validated configuration of a link.
 #[derive(Debug, Clone, PartialEq)]
@@ -20,8 +56,11 @@ pub struct LinkConfig {
     pub bootstrap: String,
     /// The name of the client properties file, which has no path separator.
     pub secret: Option<String>,
-    /// The topic pattern. [`Self::selects`] has the exceptions.
+    /// The pattern for the topics' names without their prefixes. [`Self::selects`] has the
+    /// exceptions.
     pub topics: Pattern,
+    /// The mapping between the topics' names on the source and in this cluster.
+    pub prefixes: TopicPrefixes,
     /// The groups whose committed offsets are synced, if any.
     pub groups: Option<Pattern>,
     /// Each node's fetch rate limit in bytes per second.
@@ -32,8 +71,8 @@ pub struct LinkConfig {
     pub is_paused: bool,
     /// Whether mirrors are truncated and deleted with their source.
     pub follows_loss: bool,
-    /// `remote.storage.enable`.
-    pub is_tiered: bool,
+    /// `storage.mode` or `remote.storage.enable`.
+    pub storage: MirrorStorage,
     /// `sync.schemas`.
     pub syncs_schemas: bool,
     /// `sync.acls`.
@@ -66,25 +105,44 @@ impl LinkConfig {
             bootstrap,
             secret: Some(secret).filter(|name| !name.is_empty()),
             topics: value(values, "topics")?,
+            prefixes: TopicPrefixes {
+                local: prefix(values, TOPIC_PREFIX_CONFIG)?,
+                source: prefix(values, SOURCE_PREFIX_CONFIG)?,
+            },
             groups: Some(value::<Pattern>(values, "groups")?)
                 .filter(|pattern| !pattern.text().is_empty()),
             bytes_per_s: NonZeroU64::new(value(values, "bytes.per.second")?),
             refresh: Duration::from_millis(value(values, "refresh.ms")?),
             is_paused: value(values, "paused")?,
             follows_loss: value::<String>(values, "on.source.loss")? == "follow",
-            is_tiered: value(values, REMOTE_STORAGE_CONFIG)?,
+            storage: MirrorStorage::parse(values)?,
             syncs_schemas: value(values, "sync.schemas")?,
             syncs_acls: value(values, "sync.acls")?,
             syncs_quotas: value(values, "sync.quotas")?,
         })
     }
 
-    /// Returns whether the link mirrors the source topic `name`.
+    /// Returns the source's names of the topics that the pattern names literally.
+    pub fn named_source_topics(&self) -> impl Iterator<Item = String> {
+        let names = self.topics.names();
+        names.map(|name| with_prefix(name, &self.prefixes.source))
+    }
+
+    /// Returns the local name of the source topic `source_name`, if the link mirrors that topic.
+    pub fn mirror_name(&self, source_name: &str) -> Option<String> {
+        let name = self.prefixes.local_name(source_name);
+        name.filter(|name| self.selects(name))
+    }
+
+    /// Returns whether the link mirrors the topic that has the name `local_name` in this cluster.
     ///
     /// Tailwater's built-in services keep their jobs in topics that start with `_tailwater`. A
     /// pattern such as `.*` does not select those, because this cluster would then run the same
     /// jobs. They must be named literally.
-    pub fn selects(&self, name: &str) -> bool {
+    pub fn selects(&self, local_name: &str) -> bool {
+        let Some(name) = self.prefixes.base_of_local(local_name) else {
+            return false;
+        };
         match name {
             OFFSETS_TOPIC | TRANSACTIONS_TOPIC => false,
             "_schemas" => self.syncs_schemas,
@@ -120,6 +178,17 @@ fn value<T: FromStr<Err: Display>>(values: &Overrides, name: &str) -> Result<T, 
     text.ok_or_else(|| invalid(name, "it is required"))?
         .parse()
         .map_err(|why| invalid(name, why))
+}
+
+/// Returns the validated topic prefix in the key `name`.
+fn prefix(values: &Overrides, name: &str) -> Result<String, MetadataError> {
+    let prefix: String = value(values, name)?;
+    if !is_valid_prefix(&prefix) {
+        let why = "expected at most 248 letters, digits, '.', '_' or '-', without a leading '.' or \
+                   '_'";
+        return Err(invalid(name, why));
+    }
+    Ok(prefix)
 }
 
 fn invalid(name: &str, why: impl Display) -> MetadataError {

@@ -15,18 +15,22 @@ mod history;
 mod imports;
 mod marks;
 mod pattern;
+mod prefixes;
 mod status;
 
 pub(crate) use action::REVISION_CONFIG;
 pub use action::{LinkAction, PromotedTopic, TopicRevision, revision_of};
-pub use config::{LinkConfig, is_local_config};
+pub use config::{LinkConfig, MirrorStorage, is_local_config};
 pub(crate) use history::{FAILOVER_CONFIG, history_after_failover};
 pub use history::{HISTORY_CONFIG, has_failed_over, history_of};
 pub(crate) use imports::imports_resource;
 pub use imports::{IMPORTS_MAX, ImportKind};
 pub use marks::{MirrorMarks, SourceEnd};
 pub use pattern::{Pattern, PatternError};
-pub use status::{LinkStatus, LinkSummary, PartitionStatus, TopicState, TopicStatus};
+pub use prefixes::{SOURCE_PREFIX_CONFIG, TOPIC_PREFIX_CONFIG, TopicPrefixes};
+pub use status::{
+    LinkStatus, LinkSummary, PartitionStatus, SourceConflict, TopicState, TopicStatus,
+};
 
 /// The key of a link whose value is its [`LinkStatus`] as JSON. DescribeConfigs returns it only if
 /// it is requested alone.
@@ -44,5 +48,6 @@ pub const SOURCE_CONFIG: &str = "link.source";
 /// is requested by name.
 pub const MIRRORED_BY_CONFIG: &str = "link.mirrored.by";
 
-/// The hidden topic override that names the link for whose switchover the topic is frozen.
-pub(crate) const FROZEN_CONFIG: &str = "link.frozen";
+/// The read-only topic key that names the link for whose switchover the topic is frozen. It is
+/// stored as a hidden override.
+pub const FROZEN_CONFIG: &str = "link.frozen";

@@ -10,7 +10,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::TopicRevision;
+use super::{TopicPrefixes, TopicRevision};
 use crate::Handover;
 
 /// The status of one link.
@@ -23,6 +23,8 @@ pub struct LinkStatus {
     pub source: String,
     /// The source's cluster ID, once it has responded.
     pub source_cluster_id: Option<String>,
+    /// The mapping between the topics' names here, which this status uses, and on the source.
+    pub prefixes: TopicPrefixes,
     /// Whether the link is paused.
     pub paused: bool,
     /// An error that is not specific to a topic or group, such as an unreachable source or node.
@@ -58,6 +60,18 @@ pub enum TopicState {
     Frozen,
 }
 
+/// A state of the source topic that leaves no side writable, or both.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SourceConflict {
+    /// The local topic is a mirror, and the source topic is frozen or mirrors it.
+    ReadOnly,
+    /// The local topic was promoted in a switchover, but the source topic does not mirror it.
+    NotReversed,
+    /// The local topic has failed over, and the source topic no longer ends at the handovers.
+    Diverged,
+}
+
 /// The status of one topic.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -80,6 +94,8 @@ pub struct TopicStatus {
     pub problem: Option<String>,
     /// A warning about configurations or records that could not be copied.
     pub note: Option<String>,
+    /// The conflict with the source topic that the last metadata sync has found.
+    pub conflict: Option<SourceConflict>,
 }
 
 /// The status of one partition on its leader.

@@ -307,9 +307,15 @@ impl<'a> Takeover<'a> {
                 partition.handle_journal_change();
             }
         });
-        let stream = journal
-            .open_stream(&mut self.writer, closed, on_change)
-            .await?;
+        let writer = &mut self.writer;
+        let restart_offset = diskless
+            .restart_offset
+            .take()
+            .filter(|offset| *offset >= found_end && partition.topic().followed().is_some());
+        let stream = match restart_offset {
+            Some(offset) => journal.open_stream_at(writer, offset, on_change).await?,
+            None => journal.open_stream(writer, closed, on_change).await?,
+        };
 
         // Report a loss only now. Until the commit succeeded, a later leader could have replaced
         // the missing objects with segments.
@@ -326,9 +332,18 @@ impl<'a> Takeover<'a> {
         }
         self.check_current()?;
 
+        // The source of this mirror has deleted the offsets that follow the log. The manifest has
+        // skipped them, so make the log match it.
+        if restart_offset.is_some() {
+            let manifest = self.writer.manifest();
+            partition.attach_remote(journal.bucket(), manifest).await?;
+        }
+
         // Replayed records beyond the mark are about to become visible, and a producer's retry of
         // them will be acknowledged. A new mark must cover them first.
-        if found_end == self.mark.end_offset || mutant::is_injected(Mutant::ReplayNotMarked) {
+        if partition.log_end() == self.mark.end_offset
+            || mutant::is_injected(Mutant::ReplayNotMarked)
+        {
             return self.serve(stream).map(|()| None);
         }
 
@@ -355,9 +370,12 @@ impl<'a> Takeover<'a> {
 
         let manifest = Rc::clone(self.writer.manifest());
 
+        // Begin the epoch in the log, unless the topic is a mirror and has its source's epochs.
         // Dropping the result skips the wait for the epoch to be durable. After a crash, the log is
         // loaded from the bucket again.
-        drop(partition.log().begin_epoch(manifest.leader_epoch)?);
+        if partition.topic().followed().is_none() {
+            drop(partition.log().begin_epoch(manifest.leader_epoch)?);
+        }
         partition.log().set_remote(summary_of(&manifest));
 
         // Expire the transaction verifications (KIP-890) that began before now, because the
@@ -373,6 +391,9 @@ impl<'a> Takeover<'a> {
         self.writer.set_lane(Lane::Bulk);
         diskless.writer.replace(Some(self.writer));
 
+        // If the topic is a promoted mirror, the replay has brought back the source's producers.
+        // In a cluster, `resume_serving` forgets them when the replica begins to lead.
+        partition.try_take_over_if_promoted();
         partition.resume_serving();
         count(Counter::DisklessTakeovers);
         Ok(())
@@ -464,7 +485,11 @@ impl Partition {
                 .journals
                 .last()
                 .is_some_and(|entry| entry.id == journal.id());
-        let is_own_attempt = latest.leader_epoch == leader_epoch && may_be_own;
+
+        // A standalone broker that mirrors another cluster keeps its leader epoch over a restart,
+        // so the manifest may also come from its previous process.
+        let keeps_epoch = self.replica().is_none() && self.topic().followed().is_some();
+        let is_own_attempt = latest.leader_epoch == leader_epoch && (may_be_own || keeps_epoch);
         if latest.leader_epoch < leader_epoch || is_own_attempt {
             return Ok(());
         }

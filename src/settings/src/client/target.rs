@@ -55,6 +55,9 @@ pub struct Target {
     /// Connection profile to use
     #[arg(long, global = true, value_name = "NAME")]
     profile: Option<String>,
+    /// See [`Self::with_default_timeout`].
+    #[arg(skip)]
+    default_timeout: Option<Duration>,
 }
 
 impl Target {
@@ -72,7 +75,18 @@ impl Target {
             bootstrap: Some(bootstrap.to_owned()),
             file: file.map(Path::to_owned),
             setting: settings.to_vec(),
-            profile: None,
+            ..Self::default()
+        }
+    }
+
+    /// Returns this target with at most `timeout` for each connection, request and series of
+    /// retries, unless a client property sets that timeout.
+    #[must_use]
+    pub fn with_default_timeout(&self, timeout: Duration) -> Self {
+        let lowest = self.default_timeout.unwrap_or(timeout).min(timeout);
+        Self {
+            default_timeout: Some(lowest),
+            ..self.clone()
         }
     }
 
@@ -181,7 +195,19 @@ impl Target {
             bootstrap,
             settings,
         } = self.resolved()?;
-        client_config(&bootstrap, &settings)
+        let mut config = client_config(&bootstrap, &settings)?;
+
+        let defaults = Config::new(Vec::new());
+        for (timeout, default) in [
+            (&mut config.connect_timeout, defaults.connect_timeout),
+            (&mut config.request_timeout, defaults.request_timeout),
+            (&mut config.timeout, defaults.timeout),
+        ] {
+            if let Some(lower) = self.default_timeout.filter(|_| *timeout == default) {
+                *timeout = lower.min(default);
+            }
+        }
+        Ok(config)
     }
 
     /// Returns the CAs that the settings name, or `None` for the system's.

@@ -40,13 +40,14 @@ const INDEX_BYTES_MAX: u64 = 16 << 20;
 /// object.
 const HEAD_BYTES: u64 = 64 << 10;
 
-/// The index entry of one partition's contiguous batches.
+/// The index entry of one partition's consecutive batches.
 #[derive(Debug, Clone)]
 pub(super) struct Section {
     pub(super) tp: TopicPartition,
     /// Identifies the leader that wrote the batches. See
     /// [`JournalRef::session`](super::JournalRef::session).
     pub(super) session: u64,
+    /// The offsets from the end of the previous section. A mirror's batches may skip some of them.
     pub(super) offsets: Range<i64>,
     /// An offset below which the partition's records had been committed when this section was
     /// written. It lets a reader tell a lost object from one that was never stored.
@@ -73,8 +74,8 @@ impl Section {
             let batch = batch.map_err(|_| FormatError::Inconsistent("a batch is malformed"))?;
             let header = &batch.header;
             ensure(
-                header.base_offset == next && header.last_offset_delta >= 0,
-                "the batches are not contiguous",
+                header.base_offset >= next && header.last_offset_delta >= 0,
+                "the batches overlap",
             )?;
             next = header.next_offset();
             if next <= offset {

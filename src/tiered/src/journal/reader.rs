@@ -230,7 +230,7 @@ impl JournalReader {
     }
 
     /// Returns the next whole batches of some partition, or `None` once all partitions have ended.
-    /// A partition's batches are contiguous, and its first batch can begin below the log start
+    /// A partition's batches are in order, and its first batch can begin below the log start
     /// offset. Not cancellation safe.
     ///
     /// An error ends only its own partition. [`RemoteError::Missing`] means that committed records

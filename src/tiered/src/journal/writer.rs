@@ -140,23 +140,52 @@ impl Journal {
         closed: Vec<JournalRef>,
         on_change: Box<dyn Fn()>,
     ) -> Result<Rc<JournalStream>, RemoteError> {
-        let session = writer.manifest().session;
         let mut journals = closed;
         let end_offset = journals.last().and_then(|last| last.end_offset);
         let end_offset = end_offset.unwrap_or_else(|| writer.manifest().end_offset());
-        journals.push(JournalRef {
-            id: self.id,
-            session,
-            end_offset: None,
-        });
+        journals.push(self.open_entry(writer));
         let committed = writer.set_journals(journals).await;
         mutant::mutate(Mutant::JournalUsedWithoutManifest, committed, |_| Ok(()))?;
+        Ok(self.add_stream(writer, end_offset, on_change))
+    }
 
+    /// Like [`Self::open_stream`], but the manifest drops all of the partition's records, and the
+    /// stream begins at `offset`.
+    ///
+    /// # Errors
+    /// Fails like [`ManifestWriter::commit`].
+    pub async fn open_stream_at(
+        self: &Rc<Self>,
+        writer: &mut ManifestWriter,
+        offset: i64,
+        on_change: Box<dyn Fn()>,
+    ) -> Result<Rc<JournalStream>, RemoteError> {
+        let entry = self.open_entry(writer);
+        writer.restart_at(offset, entry).await?;
+        Ok(self.add_stream(writer, offset, on_change))
+    }
+
+    /// Returns the manifest's entry for the sections of the writer's session.
+    fn open_entry(&self, writer: &ManifestWriter) -> JournalRef {
+        JournalRef {
+            id: self.id,
+            session: writer.manifest().session,
+            end_offset: None,
+        }
+    }
+
+    /// Creates the stream of the writer's session, which continues at `end_offset`.
+    fn add_stream(
+        self: &Rc<Self>,
+        writer: &ManifestWriter,
+        end_offset: i64,
+        on_change: Box<dyn Fn()>,
+    ) -> Rc<JournalStream> {
         let stream = Rc::new(JournalStream {
             journal: Rc::clone(self),
             id: StreamId {
                 tp: writer.tp(),
-                session,
+                session: writer.manifest().session,
             },
             key: writer.key().cloned(),
             end_offset: Cell::new(end_offset),
@@ -165,7 +194,7 @@ impl Journal {
         });
         let weak = Rc::downgrade(&stream);
         self.streams.borrow_mut().insert(stream.id, weak);
-        Ok(stream)
+        stream
     }
 
     /// Stores the appended batches, and commits them in order. Never returns.
@@ -342,13 +371,14 @@ impl JournalStream {
         self.journal.fences.contains(self.id.tp, self.id.session)
     }
 
-    /// Queues a copy of a batch that the log has appended at `offsets`, in `leader_epoch`.
+    /// Queues a copy of a batch that the log has appended at `offsets`, in `leader_epoch`. A
+    /// mirror's batch may skip offsets, and its first batch may begin below the log start offset.
     ///
     /// # Panics
-    /// Panics unless the batch continues the stream.
+    /// Panics unless the batch ends after the stream.
     pub fn append(&self, batch: &[u8], offsets: Range<i64>, leader_epoch: i32) {
         let previous_end = self.end_offset.replace(offsets.end);
-        assert_eq!(previous_end, offsets.start, "a stream has no gaps");
+        assert!(previous_end < offsets.end, "a stream only grows");
 
         // Continue the last object in the queue, or begin a new one if it is full.
         let journal = &self.journal;
@@ -363,7 +393,9 @@ impl JournalStream {
                 section: Section {
                     tp,
                     session,
-                    offsets: offsets.clone(),
+                    // Include any skipped offsets, so that a reader can tell them from the offsets
+                    // of a missing object.
+                    offsets: previous_end.min(offsets.start)..offsets.end,
                     committed_end: 0,
                     stored: 0..0,
                 },

@@ -8,10 +8,12 @@ use std::time::Duration;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::random_uuid;
 use tailwater_shards::sim::{CutKind, CutMoment};
+use tailwater_sim::{BucketFault, SimBucket};
 use uuid::Uuid;
 
 use crate::fixture::Fixture;
 use crate::model::{Partition, below};
+use crate::sites::DISKLESS;
 use crate::source::Source;
 
 fn step(source: &mut Source) {
@@ -26,6 +28,8 @@ fn step(source: &mut Source) {
             of.produce(1, 8, None);
         }
         169..175 => of.elect(0),
+        // A diskless mirror never follows a loss of records.
+        175..183 if source.has_diskless_mirror => of.elect(0),
         175..183 => of.elect(1 + below(12)),
         183..187 => of.start += below((of.last_stable_offset() - of.start) as usize + 1) as i64,
         187..191 => source.damages += 1,
@@ -45,6 +49,35 @@ fn history(seed: u64) -> Result<(), String> {
     let mut lab = Fixture::new(seed);
     lab.source.borrow_mut().is_old = seed % 4 == 3;
     lab.link(&[("on.source.loss", "follow")]);
+    run_rounds(&mut lab, seed)
+}
+
+/// Like [`history`], with a diskless mirror. Its bucket is healthy, slow or flaky, and the mirror
+/// may be restarted before it has uploaded a segment.
+fn diskless_history(seed: u64) -> Result<(), String> {
+    let mut lab = Fixture::new(seed);
+    let bucket = SimBucket::new(false);
+    let mut remote = bucket.config(50);
+    if seed % 2 == 1 {
+        remote.roll_ms = 600_000;
+    }
+    lab.config.remote = Some(remote);
+    lab.restart();
+    lab.wait(1);
+
+    lab.source.borrow_mut().is_old = seed % 5 == 4;
+    lab.source.borrow_mut().has_diskless_mirror = true;
+    lab.link(&[&[("on.source.loss", "follow")], DISKLESS].concat());
+    match seed % 3 {
+        1 => bucket.inject(BucketFault::Slow(Duration::from_millis(20))),
+        2 => bucket.inject(BucketFault::Flaky(Duration::from_millis(50))),
+        _ => {}
+    }
+    run_rounds(&mut lab, seed)
+}
+
+/// Changes the source while the mirror crashes, and compares the two after each round.
+fn run_rounds(lab: &mut Fixture, seed: u64) -> Result<(), String> {
     for _ in 0..4 {
         let [nth, moment, kind, shards] = lab.sim.run(async { [500, 2, 2, 3].map(below) });
         let moment = [CutMoment::Submitted, CutMoment::Completed][moment];
@@ -82,6 +115,11 @@ pub fn seeds(count: u64) -> std::ops::Range<u64> {
 #[test]
 fn mirror_converges_to_source() {
     seeds(40).try_for_each(history).unwrap();
+}
+
+#[test]
+fn diskless_mirror_converges_to_source() {
+    seeds(20).try_for_each(diskless_history).unwrap();
 }
 
 #[test]

@@ -9,6 +9,7 @@
 )]
 
 mod between_sites;
+mod diskless;
 mod failures;
 mod fixture;
 mod histories;

@@ -243,3 +243,46 @@ fn too_many_acls_are_an_error_and_do_not_delay_a_revocation() {
     change_acls(&mut sites, mirror, &grants, &[]);
     sites.act(mirror, &LinkAction::Sync);
 }
+
+#[test]
+fn acls_follow_the_prefix_and_leave_other_topics_alone() {
+    let deny = |acl| Acl {
+        permission: Permission::Deny,
+        principal: "User:intruder".into(),
+        ..acl
+    };
+    let write = |name| Acl {
+        operation: Operation::Write,
+        ..literal(name)
+    };
+    let mirror: Site = &[2];
+    let mut sites = with_authorizers(mirror);
+    sites.on(SOURCE, async |client, node| {
+        let compact = [("cleanup.policy", "compact")];
+        client
+            .create_topic(node, "_schemas", &[SOURCE], &compact)
+            .await
+    });
+    let on_source = [
+        acl("ord"),
+        write(TOPIC),
+        deny(literal("*")),
+        // On the source, this name is not that of a mirrored topic.
+        deny(write("east.orders")),
+    ];
+    change_acls(&mut sites, SOURCE, &on_source, &[]);
+
+    sites.link(
+        mirror,
+        SOURCE,
+        &[("sync.acls", "true"), ("topic.prefix", "east.")],
+    );
+    sites.act(mirror, &LinkAction::Sync);
+    let grants = [literal("east.orders"), write("east.orders")];
+    let denials = [deny(acl("east.")), deny(literal("_schemas"))];
+    assert_acls(&mut sites, mirror, &[grants.clone(), denials].concat());
+
+    change_acls(&mut sites, SOURCE, &[], &[deny(literal("*"))]);
+    sites.act(mirror, &LinkAction::Sync);
+    assert_acls(&mut sites, mirror, &grants);
+}

@@ -17,6 +17,8 @@ pub const TOPIC: &str = "orders";
 pub const PARTITION: PartitionName<'static> = (TOPIC, 0);
 pub const LINK: &str = "link";
 const GROUP: &str = "group";
+/// The configuration of a diskless topic, or of a link with diskless mirrors.
+pub const DISKLESS: &[(&str, &str)] = &[("storage.mode", "diskless")];
 
 /// The node IDs of a site.
 pub type Site = &'static [i32];
@@ -45,6 +47,16 @@ impl Sites {
     /// Starts both sites, and creates the topic on the first. `configure` runs before the nodes
     /// start.
     pub fn new(seed: u64, sites: [Site; 2], configure: impl FnOnce(&mut SimCluster)) -> Self {
+        Self::with_topic(seed, sites, &[], configure)
+    }
+
+    /// Like [`Self::new`], with `configs` for the topic.
+    pub fn with_topic(
+        seed: u64,
+        sites: [Site; 2],
+        configs: &'static [(&str, &str)],
+        configure: impl FnOnce(&mut SimCluster),
+    ) -> Self {
         // With a selector, followers serve consumers too.
         let spec = ClusterSpec::new(sites.concat().len()).with(
             "replica.selector.class",
@@ -78,7 +90,14 @@ impl Sites {
         this.start_all();
         let first = sites[0];
         this.on(first, async move |client, node| {
-            client.create_topic(node, TOPIC, &[first, first], &[]).await
+            let replicas = if configs == DISKLESS {
+                &first[..1]
+            } else {
+                first
+            };
+            client
+                .create_topic(node, TOPIC, &[replicas, replicas], configs)
+                .await
         });
         this
     }
@@ -311,11 +330,26 @@ impl Sites {
         self.start_all();
     }
 
+    pub fn is_diskless(&self, site: Site) -> bool {
+        let mut images = site.iter().filter_map(|node| self.cluster.image(*node));
+        images.any(|image| {
+            image
+                .topic(TOPIC)
+                .is_some_and(|topic| topic.config.is_diskless)
+        })
+    }
+
     /// Waits until every replica of a site serves exactly the expected values.
     pub fn check(&mut self, site: Site) {
         let deadline = self.cluster.elapsed() + WAIT_MAX / 2;
         for &node in site {
             loop {
+                // The only replica of a diskless partition is its leader.
+                let node = if self.is_diskless(site) {
+                    self.leader(site).node
+                } else {
+                    node
+                };
                 let found = self
                     .cluster
                     .run(async move |client| read(client, node).await);

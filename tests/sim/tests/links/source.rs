@@ -50,6 +50,9 @@ pub struct Source {
     pub is_stale: bool,
     /// The number of upcoming non-empty fetch responses in which to flip a bit.
     pub damages: u32,
+    /// Whether the mirror is diskless. It then fetches ahead of its journal, and after a takeover
+    /// fetches the uncommitted records again.
+    pub has_diskless_mirror: bool,
     pub throttle_ms: i32,
     pub fetches: u64,
     pub connections: u64,
@@ -308,7 +311,9 @@ impl Source {
         // Refetching from the log start offset is allowed: the destination does so after compaction
         // has passed its fetch position.
         assert!(
-            offset + i64::from(is_last_batch_check) >= of.asked || offset == of.start,
+            offset + i64::from(is_last_batch_check) >= of.asked
+                || offset == of.start
+                || self.has_diskless_mirror,
             "the mirror had fetched from offset {} but went back to {offset}",
             of.asked
         );

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use tailwater_metadata::config::ResourceKind;
 use tailwater_metadata::link::{ACTION_CONFIG, LinkAction, TopicState};
+use tailwater_sim::SimBucket;
 
 use crate::histories::seeds;
 use crate::model::below;
-use crate::sites::{LINK, Site, Sites, topics};
+use crate::sites::{DISKLESS, LINK, Site, Sites, topics};
 
 const LAYOUTS: [[Site; 2]; 4] = [
     [&[1, 2, 3], &[4, 5, 6]],
@@ -99,6 +100,15 @@ fn write_and_switch(sites: &mut Sites, old: Site, new: Site) {
     act(sites, old, &reversal);
 }
 
+fn switch_there_and_back(sites: &mut Sites, a: Site, b: Site) {
+    for (old, new) in [(a, b), (b, a), (a, b)] {
+        write_and_switch(sites, old, new);
+    }
+    sites.produce(b, 0);
+    sites.check(a);
+    sites.check(b);
+}
+
 #[test]
 fn switching_there_and_back_keeps_every_record_once() {
     for seed in seeds(4) {
@@ -106,11 +116,30 @@ fn switching_there_and_back_keeps_every_record_once() {
         let mut sites = Sites::new(seed, [a, b], |_| {});
         sites.link(b, a, &[]);
         sites.link(a, b, &[]);
-        for (old, new) in [(a, b), (b, a), (a, b)] {
-            write_and_switch(&mut sites, old, new);
-        }
-        sites.produce(b, 0);
-        sites.check(a);
-        sites.check(b);
+        switch_there_and_back(&mut sites, a, b);
+    }
+}
+
+#[test]
+fn diskless_topics_switch_there_and_back() {
+    const MODES: [[&[(&str, &str)]; 2]; 3] =
+        [[DISKLESS, DISKLESS], [DISKLESS, &[]], [&[], DISKLESS]];
+    for seed in seeds(4) {
+        let [a, b] = LAYOUTS[seed as usize % LAYOUTS.len()];
+        let [original, mirror] = MODES[seed as usize % MODES.len()];
+
+        // Each site has its own bucket.
+        let mut sites = Sites::with_topic(seed, [a, b], original, |cluster| {
+            cluster.use_bucket(&SimBucket::new(false));
+            let other = SimBucket::new(false).config(50);
+            for node in a {
+                cluster.config_mut(*node).remote = Some(other.clone());
+            }
+        });
+        sites.link(b, a, mirror);
+        sites.link(a, b, &[]);
+        switch_there_and_back(&mut sites, a, b);
+        assert_eq!(sites.is_diskless(a), original == DISKLESS);
+        assert_eq!(sites.is_diskless(b), mirror == DISKLESS);
     }
 }

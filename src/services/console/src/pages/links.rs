@@ -36,7 +36,20 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
 
     // `links` returns `None` if the brokers do not support listing links.
     for name in cx.client.links().await?.unwrap_or_default() {
-        let status = status(cx, &name).await?;
+        let status = match status(cx, &name).await {
+            Ok(status) => status,
+            Err(error) => {
+                rows.push(vec![
+                    Cell::link(&name, &Location::new("/link").with("name", &name)),
+                    message(None),
+                    Cell::badge("unknown", Tone::Warning),
+                    message(None),
+                    message(None),
+                    message(Some(&error.to_string())),
+                ]);
+                continue;
+            }
+        };
         let tone = match status.summary() {
             LinkSummary::Mirroring => Tone::Good,
             LinkSummary::Failing => Tone::Bad,
