@@ -5,6 +5,7 @@
 //! knows, so the methods here list, describe and alter links with Kafka's configuration requests.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use kafka_protocol::messages::ListConfigResourcesRequest;
 
@@ -44,6 +45,12 @@ impl<R: Runtime> Client<R> {
             .collect();
         names.sort_unstable();
         Ok(Some(names))
+    }
+
+    /// Returns [`Config::timeout`](crate::Config::timeout), for a caller that retries
+    /// [`Self::alter_link`] itself.
+    pub fn retry_timeout(&self) -> Duration {
+        self.config.timeout
     }
 
     /// Returns the values that are set on a link.

@@ -233,3 +233,12 @@ def test_topics_that_mirror_each_other_after_a_restore_are_reported(east, west):
 def test_source_that_is_writable_after_a_restore_is_reported(east, west):
     switch_over_and_restore(west, east, restored=east)
     west.wait("the source is reported", lambda: "the source does not mirror" in str(status(west)["message"]))
+
+
+@pytest.mark.slow
+def test_switchover_gives_up_on_a_source_that_stops_responding(east, west):
+    mirror(west, east)
+    with delayed_switchover(west, east, "freeze", "--timeout", "1s") as switchover:
+        error = switchover.stderr.read().decode()
+    assert switchover.returncode == 3 and "nothing was promoted" in error and "5s" in error, error
+    assert_read_only(west)

@@ -21,12 +21,13 @@ def commit_at_end(side, topic):
 
 
 def offsets(side):
-    return {row["topic"]: row["committed_offset"] for row in side.cli.rows("groups", "lag", "readers")}
+    return {row["topic"]: row["committed_offset"] for row in side.cli.rows("groups", "lag")}
 
 
 def test_two_sources_are_merged_and_each_moves_on_its_own(east, west, new):
     north = new("north").start()
     north.cli.run("produce", "orders", stdin=b"one\ntwo\n")
+    north.delete_records("orders", 1)
     for source in (east, north):
         commit_at_end(source, "orders")
     assert [row["topic"] for row in mirror(west, east, "--prefix", "east.", "--dry-run")] == ["east.orders"]
@@ -77,11 +78,17 @@ def test_prefix_is_fixed_and_names_that_do_not_fit_are_rejected(east, west):
 @pytest.mark.parametrize("size", [2, 3])
 def test_ring_of_links_does_not_copy_a_topic_back(east, new, size):
     ring = [east, *(new(f"site{index}").start() for index in range(1, size))]
+    ring[-1].cli.run("produce", "own", "first")
+    commit_at_end(ring[-1], "own")
     name = "orders"
     for index, source in enumerate(ring):
-        # Every link has a topic to select. `create` waits for its first synchronization.
+        # `create` waits for the link's first synchronization.
         destination = ring[(index + 1) % size]
         mirror(destination, source, "--prefix", f"s{index}.", topics=".*")
         name = f"s{index}.{name}"
-        assert topics(destination) == {"orders" if destination is east else name}
-    east.cli.run("check", "cluster")
+        assert (name in topics(destination)) == (destination is not east)
+
+    # The last link copies the rest of its source.
+    own = f"s{size - 1}.own"
+    east.wait("the group's offset is mirrored", lambda: offsets(east) == {own: 1})
+    assert topics(east) == {"orders", own}

@@ -22,8 +22,6 @@ use crate::NoResponse;
 
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
-/// How long an action is retried, which outlasts the election of a controller or a leader.
-const ACTION_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The `state` argument of [`Link::wait_for_topics`] for mirrors that must keep copying their
 /// source during the wait.
@@ -172,11 +170,12 @@ impl<'a> Link<'a> {
         )
     }
 
-    /// Sends an action until it succeeds or is rejected.
+    /// Sends an action until it succeeds or is rejected, for as long as the client retries any
+    /// other call.
     pub(super) fn perform(&mut self, action: &LinkAction) -> anyhow::Result<()> {
         wait_until(
             "changing the topics",
-            Instant::now() + ACTION_TIMEOUT,
+            Instant::now() + self.client.retry_timeout(),
             || match self.send(action) {
                 Err(error) if error.is_retriable() || error.is_connection_failure() => {
                     Ok(Err(Waiting::RequestFailed(error)))
@@ -271,7 +270,7 @@ impl<'a> Link<'a> {
             "promoting",
             topics,
             None,
-            Instant::now() + ACTION_TIMEOUT,
+            Instant::now() + self.client.retry_timeout(),
             |topic| require_state(topic, TopicState::Promoted).map(|()| topic.clone()),
         )
     }

@@ -77,7 +77,7 @@ pub(crate) enum Links {
 }
 
 /// A link and the cluster that has it.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub(crate) struct LinkArgs {
     /// Link name
     #[arg(value_name = "LINK")]

@@ -22,7 +22,7 @@ use clap::Args;
 use serde_json::json;
 use tailwater_client::{Error, block_on};
 use tailwater_metadata::link::{TopicPrefixes, TopicState, TopicStatus};
-use tailwater_settings::client::BlockingClient;
+use tailwater_settings::client::{BlockingClient, Target};
 use tailwater_settings::interval;
 use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{counted, notice};
@@ -31,6 +31,10 @@ use super::link::{Link, names_in};
 use super::reversal::{Reversal, ReverseArgs};
 use super::source::{self, SourceArgs};
 use super::{LinkArgs, TopicSelection, one_way, print_notes, print_topic_warnings};
+
+/// The time that a request gets however short `--timeout` is, so that the source can still be
+/// unfrozen after a timeout.
+const REQUEST_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 pub(crate) struct Switchover {
@@ -66,11 +70,19 @@ const COLUMNS: [Column; 3] = [
 
 impl Switchover {
     pub(super) fn run(&self) -> anyhow::Result<()> {
+        let mut args = self.args.clone();
+        args.cluster_args.target = self.with_timeout(&args.cluster_args.target);
         if self.cancel {
-            self.args.change(|link| self.undo(link))
+            args.change(|link| self.undo(link))
         } else {
-            self.args.show(&COLUMNS, |link| self.switch(link))
+            args.show(&COLUMNS, |link| self.switch(link))
         }
+    }
+
+    /// Makes `--timeout` limit the requests to `target` and their retries. A cluster that stops
+    /// responding would otherwise hold the command up for much longer.
+    fn with_timeout(&self, target: &Target) -> Target {
+        target.with_default_timeout(self.timeout.max(REQUEST_TIMEOUT_MIN))
     }
 
     /// Cancels an interrupted switchover, which makes the source writable again. Returns whether
@@ -79,7 +91,7 @@ impl Switchover {
         let status = link.status()?;
         let mut topics = self.selection.of(&status)?;
         topics.retain(|topic| topic.state != TopicState::Rejected);
-        let mut source = source::connect(&self.source.target(&status))?;
+        let mut source = source::connect(&self.with_timeout(&self.source.target(&status)))?;
         source::check_identity(&mut source, &status, &topics)?;
         let names: Vec<_> = topics.into_iter().map(|topic| topic.topic).collect();
         Reversal::new(
@@ -94,7 +106,7 @@ impl Switchover {
 
     fn switch(&self, link: &mut Link<'_>) -> anyhow::Result<Vec<Row>> {
         let mut status = link.status()?;
-        let mut source = source::connect(&self.source.target(&status))?;
+        let mut source = source::connect(&self.with_timeout(&self.source.target(&status)))?;
 
         // Synchronize first, to find the source's newest topics. Skip that once all mirrors are
         // promoted, because groups that have moved here could make it fail.

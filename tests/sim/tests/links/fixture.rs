@@ -31,6 +31,8 @@ pub struct Fixture {
     pub source: Shared,
     /// The configuration for the next startup.
     pub config: ServerConfig,
+    /// The name of the mirror.
+    pub mirror: &'static str,
     process: Option<Process>,
 }
 
@@ -104,6 +106,7 @@ impl Fixture {
             sim,
             source,
             config: config(),
+            mirror: TOPIC,
             process: None,
         };
         this.restart();
@@ -181,7 +184,7 @@ impl Fixture {
             let partitions = self.source.borrow().partitions.clone();
             outcome = self
                 .sim
-                .run(compare(partitions))
+                .run(compare(self.mirror, partitions))
                 .map_err(|error| error.to_string());
             if outcome.is_ok() {
                 break;
@@ -191,13 +194,16 @@ impl Fixture {
     }
 }
 
-async fn compare(partitions: Vec<Partition>) -> Result<(), Box<dyn std::error::Error>> {
+async fn compare(
+    mirror: &str,
+    partitions: Vec<Partition>,
+) -> Result<(), Box<dyn std::error::Error>> {
     let mut client = connect().await?;
-    let topic = client.topic(TOPIC).await?;
+    let topic = client.topic(mirror).await?;
     let bounds = client.bounds(&topic).await?;
     let latest = bounds
         .keys()
-        .map(|index| OffsetLookup::new(TOPIC.into(), *index, OffsetQuery::Latest));
+        .map(|index| OffsetLookup::new(mirror.into(), *index, OffsetQuery::Latest));
     let stable_ends = client.offsets_or_end(&Vec::from_iter(latest)).await?;
     let found: Vec<_> = topic
         .partitions
@@ -216,7 +222,7 @@ async fn compare(partitions: Vec<Partition>) -> Result<(), Box<dyn std::error::E
         let mut left = of.from(of.start);
         while let Some((first, _)) = left.first() {
             let bytes = client
-                .batches(TOPIC, index, first.base_offset.max(of.start))
+                .batches(mirror, index, first.base_offset.max(of.start))
                 .await?;
             let count = tailwater_record::batches(&bytes)
                 .count()
@@ -231,7 +237,7 @@ async fn compare(partitions: Vec<Partition>) -> Result<(), Box<dyn std::error::E
             }
             left = &left[count..];
         }
-        if committed(index, of.start).await? != of.committed() {
+        if committed_in(mirror, index, of.start).await? != of.committed() {
             return Err(format!(
                 "partition {index} has different committed records than the source"
             )
@@ -243,9 +249,13 @@ async fn compare(partitions: Vec<Partition>) -> Result<(), Box<dyn std::error::E
 
 /// Returns the offsets of the mirror's committed records.
 pub async fn committed(index: i32, from: i64) -> Result<Vec<i64>, Error> {
+    committed_in(TOPIC, index, from).await
+}
+
+async fn committed_in(topic: &str, index: i32, from: i64) -> Result<Vec<i64>, Error> {
     let mut consumer = Consumer::new(connect().await?);
     let mut offsets = Vec::new();
-    consumer.assign(&TOPIC.into(), index, from);
+    consumer.assign(&topic.into(), index, from);
     while let Some(fetched) = consumer.poll(Duration::ZERO).await?.pop() {
         offsets.extend(fetched.records.iter().map(|record| record.offset));
     }

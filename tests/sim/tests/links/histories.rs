@@ -117,6 +117,18 @@ fn mirror_converges_to_source() {
     seeds(40).try_for_each(history).unwrap();
 }
 
+/// An old source is addressed by topic name in every request.
+#[test]
+fn prefixed_mirror_converges_to_source() {
+    for seed in seeds(4) {
+        let mut lab = Fixture::new(seed);
+        lab.source.borrow_mut().is_old = seed % 2 == 1;
+        lab.mirror = "east.orders";
+        lab.link(&[("on.source.loss", "follow"), ("topic.prefix", "east.")]);
+        run_rounds(&mut lab, seed).unwrap();
+    }
+}
+
 #[test]
 fn diskless_mirror_converges_to_source() {
     seeds(20).try_for_each(diskless_history).unwrap();
