@@ -27,7 +27,7 @@ use uuid::Uuid;
 use super::partition_change::without;
 use super::{BROKERS_MAX, Records};
 use crate::cluster_request::{
-    BrokerHeartbeatRequest, BrokerHeartbeatResponse, RegisterBrokerRequest,
+    BrokerHeartbeatRequest, BrokerHeartbeatResponse, BucketAccess, RegisterBrokerRequest,
 };
 use crate::{
     BrokerIdentity, BrokerRegistration, BucketReaders, Controller, Endpoint, MetadataError,

@@ -231,3 +231,22 @@ fn reader_deletes_what_the_leader_has_uploaded_and_closes_an_idle_replica() {
     tiered.run_for(ms(125_000));
     assert!(!has_log(&tiered));
 }
+
+#[test]
+fn replica_is_closed_before_the_disk_is_full() {
+    let (mut tiered, _stores) = cluster_in_racks();
+    for _ in 0..100 {
+        tiered.write();
+    }
+    assert_eq!(read_all(&mut tiered, A), [B]);
+
+    // The replica's 100 kB are more than the space above the reserve of 1 MiB.
+    tiered.fill_disk(B, (1 << 20) + 80_000);
+    tiered.wait_for_counter(B, Counter::RemoteEvictedBytes);
+    tiered.for_each_broker(B, |broker| {
+        let id = broker.image().topic(TOPIC).unwrap().id;
+        let tp = tailwater_storage::TopicPartition::new(id, 0);
+        assert!(broker.bucket_replica(tp).is_none());
+    });
+    assert_eq!(tiered.counter(B, Counter::RejectedDiskFull), 0);
+}
