@@ -138,16 +138,16 @@ impl RestClient {
 }
 
 /// Returns the `Authorization` header for Kafka credentials. Returns `None` for salted SCRAM
-/// credentials, which lack the password that Basic authentication needs.
+/// and AWS credentials, which lack the password that Basic authentication needs.
 pub fn authorization(credentials: &SaslCredentials) -> Option<Secret> {
-    use SaslCredentials::{OAuthBearer, Plain, SaltedScram, Scram};
+    use SaslCredentials::{MskIam, OAuthBearer, Plain, SaltedScram, Scram};
     Some(Secret(match credentials {
         Scram { user, password, .. } | Plain { user, password } => {
             let pair = format!("{user}:{}", password.0);
             format!("Basic {}", base64(pair.as_bytes()))
         }
         OAuthBearer(Secret(token)) => format!("Bearer {token}"),
-        SaltedScram { .. } | SaslCredentials::MskIam(_) => return None,
+        SaltedScram { .. } | MskIam(_) => return None,
     }))
 }
 
