@@ -133,6 +133,8 @@ fn heartbeat(broker_id: i32, wants_shutdown: bool) -> Step {
         wants_shutdown,
         is_degraded: false,
         bucket: None,
+ awaits_bucket: false,
+ vouched_generation: None,
     }))
 }
 

@@ -37,6 +37,7 @@ pub(crate) struct BrokerState {
     /// The counters of the OTLP exporter, if it is enabled.
     pub(crate) otlp: OnceLock<Arc<OtlpCounters>>,
     views: OnceLock<BrokerViews>,
+    pub(crate) startup_wait: OnceLock<StartupWait>,
     /// The block devices that hold the broker's files.
     pub(crate) volumes: OnceLock<Vec<Volume>>,
     /// One permit for each measurement of a topic or client that may run.
@@ -78,9 +79,18 @@ pub struct BrokerViews {
     /// Returns whether the broker is a cluster node that has not joined its cluster or is fenced.
     /// Must not block.
     pub is_fenced: Box<dyn Fn() -> bool + Send + Sync>,
-    /// Returns the number of replicas that are not yet back in sync since the node started or was
+    /// Returns why the broker could not yet take over from another node, since it started or was
     /// fenced. Must not block.
-    pub replicas_catching_up: Box<dyn Fn() -> usize + Send + Sync>,
+    pub in_sync_wait: Box<dyn Fn() -> Option<String> + Send + Sync>,
+}
+
+/// A callback that returns what the broker's startup waits for, if anything.
+pub(crate) struct StartupWait(pub(crate) Box<dyn Fn() -> Option<String> + Send + Sync>);
+
+impl std::fmt::Debug for StartupWait {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("StartupWait").finish_non_exhaustive()
+    }
 }
 
 impl std::fmt::Debug for BrokerViews {
@@ -128,6 +138,7 @@ impl BrokerState {
             console_url: OnceLock::new(),
             otlp: OnceLock::new(),
             views: OnceLock::new(),
+            startup_wait: OnceLock::new(),
             volumes: OnceLock::new(),
             selection_permits: Semaphore::new(SELECTIONS_MAX),
             is_stopping: AtomicBool::new(false),
@@ -391,7 +402,7 @@ mod tests {
             metrics: Box::new(Vec::new),
             cluster_gauges: Box::new(Value::default),
             is_fenced: Box::new(move || flag.load(Ordering::Relaxed)),
-            replicas_catching_up: Box::new(|| 0),
+            in_sync_wait: Box::new(|| None),
         });
         assert_eq!(state.readiness(), Readiness::Fenced);
         is_fenced.store(false, Ordering::Relaxed);

@@ -300,22 +300,26 @@ async fn readyz(State(state): State<Arc<BrokerState>>) -> Response {
             let message = "not joined to the cluster, fenced, or without a controller\n";
             (StatusCode::SERVICE_UNAVAILABLE, message).into_response()
         }
-        Readiness::Starting => (StatusCode::SERVICE_UNAVAILABLE, "starting\n").into_response(),
+        Readiness::Starting => {
+            let reason = state.startup_wait.get().and_then(|wait| (wait.0)());
+            let message = format!("{}\n", reason.as_deref().unwrap_or("starting"));
+            (StatusCode::SERVICE_UNAVAILABLE, message).into_response()
+        }
         Readiness::Stopping => (StatusCode::SERVICE_UNAVAILABLE, "stopping\n").into_response(),
     }
 }
 
-/// Responds like [`readyz`], but also fails until the node's replicas are back in sync. A rolling
-/// restart waits for this endpoint before it stops the next node.
+/// Responds like [`readyz`], but also fails until the node could take over from another node. A
+/// rolling restart waits for this endpoint before it stops the next node.
 async fn readyz_in_sync(State(state): State<Arc<BrokerState>>) -> Response {
     let response = readyz(State(Arc::clone(&state))).await;
     if response.status() != StatusCode::OK {
         return response;
     }
 
-    let message = match state.views().map(|views| (views.replicas_catching_up)()) {
-        Some(0) => return response,
-        Some(count) => format!("replicas not yet in sync: {count}\n"),
+    let message = match state.views().map(|views| (views.in_sync_wait)()) {
+        Some(None) => return response,
+        Some(Some(reason)) => format!("{reason}\n"),
         None => "starting\n".to_owned(),
     };
     (StatusCode::SERVICE_UNAVAILABLE, message).into_response()

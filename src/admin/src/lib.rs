@@ -92,6 +92,13 @@ impl StatusHandle {
         self.state.set_serving(metrics, log_shards);
     }
 
+    /// Provides the callback that tells `/readyz` what the startup waits for. The callback must not
+    /// block. Only the first call has an effect.
+    pub fn set_startup_wait(&self, reason: impl Fn() -> Option<String> + Send + Sync + 'static) {
+        let wait = broker_state::StartupWait(Box::new(reason));
+        let _first = self.state.startup_wait.set(wait);
+    }
+
     /// Provides the callbacks that list connections, partitions and mirror topics.
     pub fn set_views(&self, views: BrokerViews) {
         self.state.set_views(views);

@@ -148,8 +148,8 @@ pub(crate) enum Check {
     },
     /// Check that the broker is ready to serve clients
     Ready {
-        /// Also require that the node's replicas are back in sync, so that the next node can be
-        /// restarted
+        /// Also require that the node's replicas are back in sync and that it can lead diskless
+        /// partitions, so that the next node can be restarted
         #[arg(long)]
         in_sync: bool,
         #[command(flatten)]

@@ -45,7 +45,7 @@ pub use error::ClusterError;
 pub use node::{Node, NodeParams};
 pub use peer::{PeerConnection, PeerConnector, PeerError};
 pub use peer_clients::PeerClients;
-pub use quorum::{Survivor, recover_quorum};
+pub use quorum::{ProbeError, Survivor, has_joined_cluster, recover_quorum};
 pub use replica_fetcher::run_replica_fetchers;
 pub use rpc::MessageError;
 pub use storage_settings::StorageSettings;

@@ -217,6 +217,11 @@ impl BrokerLifecycle {
                 bucket: self
                     .broker
                     .probe_bucket(health.has_bucket_errors || self.should_probe_bucket.get()),
+                awaits_bucket: self.broker.awaits_bucket(),
+                vouched_generation: self
+                    .broker
+                    .generation_to_vouch_for()
+                    .filter(|_| self.quorum.is_voter(self.identity.id)),
             };
 
             // A stuck broker would not act on elections, so it lets its session expire. While its
@@ -261,6 +266,8 @@ impl BrokerLifecycle {
                 }
                 self.last_response.set(now());
                 self.should_probe_bucket.set(response.should_probe_bucket);
+                self.broker
+                    .set_vouched_generation(response.vouched_generation);
                 progress.observe_response(committed_version, now());
                 if response.should_shut_down && self.phase.get() == Phase::ShuttingDown {
                     self.set_phase(Phase::MayStop(committed_version));
@@ -277,7 +284,7 @@ impl BrokerLifecycle {
                 response: Err(error),
                 ..
             }) => tracing::debug!(%error, "heartbeat rejected"),
-            Err(NoResponse) => {}
+            Err(NoResponse) => self.broker.set_vouched_generation(None),
         }
         Ok(())
     }

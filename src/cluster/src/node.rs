@@ -251,6 +251,16 @@ impl Node {
         self.lifecycle.is_connected()
     }
 
+    /// Returns whether this node has lost its metadata log, and its vote still belongs to that log.
+    /// The quorum then lacks one voter.
+    pub fn awaits_vote(&self) -> bool {
+        let raft = &self.services.quorum.raft;
+        let own = raft.id();
+        raft.status().members.iter().any(|known| {
+            known.is_voter && known.member.id.node_id == own.node_id && known.member.id != own
+        })
+    }
+
     /// Returns the latest Raft term that this node knows of.
     pub fn raft_term(&self) -> u64 {
         self.services.quorum.raft.status().term

@@ -45,6 +45,14 @@ pub struct BrokerHeartbeatRequest {
     /// only during an outage. `None` if there is no such result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket: Option<BucketAccess>,
+    /// Whether the broker has a bucket but may not write to it yet, so that it could not take over
+    /// a diskless partition.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_bucket: bool,
+    /// The generation of the bucket in which this broker *vouches* that its cluster is not a copy
+    /// of a running cluster. Only a voter with an established claim on the bucket sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vouched_generation: Option<u64>,
 }
 
 /// The result that all of a broker's probes of the bucket have had for several seconds.
@@ -67,6 +75,10 @@ pub struct BrokerHeartbeatResponse {
     /// [`BucketAccess::Failing`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub should_probe_bucket: bool,
+    /// The highest [`BrokerHeartbeatRequest::vouched_generation`] of any live broker. Only a broker
+    /// that [awaits the bucket](BrokerHeartbeatRequest::awaits_bucket) gets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vouched_generation: Option<u64>,
 }
 
 /// A leader's request to change the ISR of some partitions (KIP-497). The response has, for each

@@ -19,6 +19,7 @@ pub(crate) const STATE_BYTES_MIN: usize = 10 * 4 + 1;
 /// The flags of an encoded state.
 const HAS_RESET: u8 = 1;
 const IS_BALANCING: u8 = 2;
+const IS_DISPLACED: u8 = 4;
 
 /// The value of [`PartitionState::leader`] while a partition has no leader.
 pub const NO_LEADER: i32 = -1;
@@ -59,6 +60,10 @@ pub struct PartitionState {
     pub reset: Option<LogReset>,
     /// Whether the [balancer](crate::balancer) started the ongoing reassignment.
     pub is_balancing: bool,
+    /// The broker to which a diskless partition is assigned, while another broker has its only
+    /// replica because of a restart or a failure. It is the partition's preferred leader.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub displaced_from: Option<i32>,
 }
 
 /// A break in a partition's history: an unclean election, the recovery of a lost metadata quorum,
@@ -100,6 +105,7 @@ impl PartitionState {
             removing_replicas: BrokerIds::new(),
             reset: None,
             is_balancing: false,
+            displaced_from: None,
         }
     }
 
@@ -113,6 +119,11 @@ impl PartitionState {
             .len()
             .saturating_sub(self.adding_replicas.len());
         configured.min(existing_replicas)
+    }
+
+    /// Returns the broker that should lead when all brokers are healthy.
+    pub(crate) fn preferred_leader(&self) -> Option<i32> {
+        self.displaced_from.or(self.replicas.first().copied())
     }
 
     /// Returns whether a reassignment is in progress.
@@ -134,6 +145,9 @@ impl PartitionState {
         if self.is_balancing {
             flags |= IS_BALANCING;
         }
+        if self.displaced_from.is_some() {
+            flags |= IS_DISPLACED;
+        }
         flags
     }
 
@@ -154,6 +168,9 @@ impl PartitionState {
             out.i32(reset.leader_epoch);
             out.u8(reset.adopts_bucket.into());
         }
+        if let Some(id) = self.displaced_from {
+            out.i32(id);
+        }
     }
 
     pub(crate) fn decode(from: &mut Reader<'_>) -> Result<Self, DecodeError> {
@@ -170,6 +187,7 @@ impl PartitionState {
             removing_replicas: decode_ids(from)?,
             reset: None,
             is_balancing: false,
+            displaced_from: None,
         };
 
         let flags = from.u8()?;
@@ -179,6 +197,9 @@ impl PartitionState {
                 leader_epoch: from.i32()?,
                 adopts_bucket: from.u8()? != 0,
             });
+        }
+        if flags & IS_DISPLACED != 0 {
+            state.displaced_from = Some(from.i32()?);
         }
         Ok(state)
     }

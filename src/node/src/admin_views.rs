@@ -50,7 +50,7 @@ pub(crate) fn views(running: &RunningServer) -> BrokerViews {
     // Each callback owns a handle to the node's status. A standalone broker has no such status.
     let node = running.node_status();
     let node_for_gauges = node.clone();
-    let node_for_catch_up = node.clone();
+    let in_sync_wait = running.in_sync_wait();
 
     BrokerViews {
         metrics: Box::new(move || {
@@ -69,11 +69,7 @@ pub(crate) fn views(running: &RunningServer) -> BrokerViews {
             )
         }),
         is_fenced: Box::new(move || node.as_ref().is_some_and(|node| !node.is_ready())),
-        replicas_catching_up: Box::new(move || {
-            node_for_catch_up
-                .as_ref()
-                .map_or(0, |node| node.replicas_catching_up())
-        }),
+        in_sync_wait: Box::new(move || in_sync_wait.get()),
         links: Box::new(move || link_rows(&links.local_statuses(), topics_max)),
         // Each `take` requests a fresh list from the shards.
         connections: Box::new(move || connections.take().iter().map(connection).collect()),

@@ -184,6 +184,8 @@ impl Node {
         if let Some(admin) = monitoring.admin() {
             let volumes = admin_views::volumes(&self.config);
             admin.status().set_volumes(volumes);
+            let startup_wait = self.config.process.startup_wait.clone();
+            admin.status().set_startup_wait(move || startup_wait.get());
 
             // Let commands such as `tailwater bundle` find the admin API and download diagnostics
             // from it.

@@ -156,6 +156,12 @@ impl Partition {
                 .is_none_or(|replica| replica.is_waiting_to_lead())
     }
 
+    /// Returns whether the last takeover failed because the bucket lacks records.
+    pub fn has_lost_remote_records(&self) -> bool {
+        let diskless = self.diskless.as_ref();
+        diskless.is_some_and(|diskless| diskless.is_damaged.get())
+    }
+
     /// Connects a diskless partition to its shard's queues. The partition joins `takeovers`
     /// whenever it may [need a takeover](Self::needs_takeover) or its log goes offline, and `marks`
     /// when it needs a mark.

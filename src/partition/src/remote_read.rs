@@ -51,11 +51,7 @@ impl Partition {
                 "the partition has not been loaded from the bucket".to_owned(),
             ));
         }
-        if self
-            .diskless
-            .as_ref()
-            .is_some_and(|diskless| diskless.is_damaged.get())
-        {
+        if self.has_lost_remote_records() {
             return Err(PartitionError::Storage(
                 "the bucket has lost records".to_owned(),
             ));

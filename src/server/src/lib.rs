@@ -82,6 +82,7 @@ pub use observability::series_limits::{RemoteTotals, SeriesLimits, TopicSeries};
 pub use observability::shard_query::{ConnectionInfo, ShardQueries, ShardQuery};
 pub use observability::shard_report::DiskSpace;
 pub use observability::share_progress::ShareProgress;
+pub use observability::wait_reason::WaitReason;
 pub use tailwater_broker::metrics::{LogMetrics, Traffic};
 pub use tailwater_client::Address;
 pub use tailwater_cluster::{ClusterConfig, Survivor, Voter, recover_quorum};

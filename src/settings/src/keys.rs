@@ -414,6 +414,14 @@ const TRAILING_KEYS: &[Key] = &[
         doc: "Bucket for tiered storage and backups: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///PATH. It is the same on all nodes. Credentials come from the provider's environment variables or the machine's identity. Default: disabled.",
     },
     Key {
+        name: "remote-new-cluster",
+        shape: SWITCH,
+        default: Some("false"),
+        doc: "With remote-storage, let an empty data directory start a new cluster even if the \
+              bucket has the backup of another cluster or cannot be listed. Without it, the broker \
+              waits for `tailwater restore`. Set it on all voters, for the first startup only.",
+    },
+    Key {
         name: "remote-task-interval",
         shape: "TIME",
         default: None,

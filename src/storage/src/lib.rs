@@ -86,7 +86,7 @@ pub use recovery::{
     recover_cluster_node,
 };
 pub use replica::{StoppedNode, is_standalone_directory, open_stopped_node};
-pub use restore::{ClusterPlan, RestoreIdentity, check_restore_target};
+pub use restore::{ClusterPlan, DirectoryState, RestoreIdentity, check_restore_target};
 pub use snapshot::{SnapshotReader, SnapshotWriter};
 pub use storage::{Storage, WalPressure};
 pub use tailwater_encryption::{MasterKey, MasterKeys};

@@ -32,6 +32,37 @@ pub struct RestoreIdentity {
     pub generation: Generation,
 }
 
+/// What a data directory holds, as far as a restore is concerned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DirectoryState {
+    /// The directory is missing or empty.
+    Empty,
+    /// A restore is running or was interrupted.
+    Restoring,
+    /// The directory has a broker's data, or foreign files.
+    Used,
+}
+
+impl DirectoryState {
+    /// Inspects a data directory without locking or changing it.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub async fn of(data_dir: &Path) -> Result<Self, StorageError> {
+        // Look for the marker last. A restore creates it first, and removes it last.
+        match dir_meta::require_empty(data_dir).await {
+            Ok(()) => return Ok(Self::Empty),
+            Err(StorageError::Foreign { .. }) => {}
+            Err(error) => return Err(error),
+        }
+        if exists(&data_dir.join(MARKER_NAME)).await? {
+            Ok(Self::Restoring)
+        } else {
+            Ok(Self::Used)
+        }
+    }
+}
+
 /// The record that a restore leaves to make its directory the first node of a cluster. It is kept
 /// until that cluster has all its voters.
 #[derive(Clone, Debug, PartialEq, Eq)]

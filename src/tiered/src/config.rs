@@ -28,6 +28,9 @@ pub struct RemoteConfig {
     pub keys: Option<MasterKeys>,
     /// Whether puts and deletes are rejected.
     pub is_read_only: bool,
+    /// Whether a broker with an empty data directory may start a new cluster without checking that
+    /// the store has no backup of an earlier one.
+    pub allows_new_cluster: bool,
     /// Whether diskless partitions record *marks* in the metadata: the offsets up to which their
     /// journals must have records. Only tests turn this off, because marks also stop a former
     /// leader, and would hide a defect in the fencing of journals.
@@ -67,6 +70,7 @@ impl RemoteConfig {
             url: url.into(),
             keys: None,
             is_read_only: false,
+            allows_new_cluster: false,
             records_journal_marks: true,
             source_cluster_id: None,
             memory_bytes: 128 << 20,

@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"fmt"
-	"strconv"
 	"strings"
 	"time"
 
@@ -27,7 +26,8 @@ func probe(bootstrap, topic string) error {
 		}
 	}()
 	for number := 0; ; number++ {
-		producer.Produce(ctx, &kgo.Record{Topic: topic, Value: []byte(strconv.Itoa(number))}, func(r *kgo.Record, err error) {
+		value := fmt.Appendf(nil, "%d@%d", number, time.Now().UnixMilli())
+		producer.Produce(ctx, &kgo.Record{Topic: topic, Value: value}, func(r *kgo.Record, err error) {
 			exitOnError(err)
 			fmt.Printf("producer %s\n", r.Value)
 		})

@@ -15,7 +15,7 @@ public final class Probe {
         new Thread(() -> consume(config, new TopicPartition(args[1], 0))).start();
         var producer = new KafkaProducer<>(config, new StringSerializer(), new StringSerializer());
         for (int number = 0; ; number++) {
-            String value = Integer.toString(number);
+            String value = number + "@" + System.currentTimeMillis();
             producer.send(new ProducerRecord<>(args[1], value), (at, error) -> System.out.println("producer " + (error == null ? value : error)));
             Thread.sleep(10);
         }

@@ -17,7 +17,8 @@ producer = Producer({"bootstrap.servers": BOOTSTRAP})
 consumer = Consumer({"bootstrap.servers": BOOTSTRAP, "group.id": TOPIC})
 consumer.assign([TopicPartition(TOPIC, 0, 0)])
 for number in itertools.count():
-    producer.produce(TOPIC, str(number), on_delivery=lambda _, message: report("producer", message))
+    value = f"{number}@{time.time_ns() // 1_000_000}"
+    producer.produce(TOPIC, value, on_delivery=lambda _, message: report("producer", message))
     time.sleep(0.01)
     producer.poll(0)
     while (received := consumer.poll(0)) is not None:

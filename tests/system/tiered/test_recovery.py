@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 import shutil
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import pytest
 
 from system.harness.cluster import AUTHORIZER, Node
 from system.harness.stores import http
+from system.harness.web import request
 from system.tiered.records import FIRST_TIMESTAMP_MS, CompactedTopic, Sequence
 from system.tiered.tiered_cluster import EARLIEST_LOCAL, LATEST
 
@@ -162,6 +164,39 @@ def test_disaster(deployment, megabytes):
     table.write(5)
     table.check()
     deployment.verify()
+
+
+@pytest.mark.parametrize("store", ["file"], indirect=True)
+@pytest.mark.parametrize("is_cluster", [False, True])
+def test_empty_nodes_wait_for_a_restore(deployment, is_cluster):
+    if is_cluster:
+        deployment.start(*deployment.remote_flags)
+    else:
+        deployment.start_standalone()
+    nodes = deployment.running()
+    deployment.create_diskless("events", 1)
+    deployment.command("produce", "events", "kept")
+
+    def return_with_empty_disks(*flags):
+        deployment.lose_disks()
+        for node in nodes:
+            node.start(*flags)
+
+    return_with_empty_disks()
+    for node in nodes:
+        node.wait_for_log("waiting for a restore")
+        response = request("GET", f"http://{node.admin}/readyz")
+        assert response.status == 503 and b"--remote-new-cluster" in response.body, response
+        assert request("GET", f"http://{node.admin}/healthz").status == 200
+
+    # The logged command works while the nodes wait, and they continue by themselves.
+    deployment.cli.run(*shlex.split(re.search("`tailwater (restore .*?)`", nodes[-1].log.read_text())[1]))
+    deployment.wait_until_replicated()
+    assert deployment.command("consume", "events", "-p", 0, "-n", 1).strip() == "kept"
+
+    return_with_empty_disks("--remote-new-cluster")
+    deployment.wait_until_replicated()
+    assert not nodes[0].partitions("events")
 
 
 def start_from_snapshots(deployment):

@@ -142,7 +142,7 @@ spec:
             - {name: {{ trimPrefix "analytics-" $name }}, containerPort: {{ $port }}}
             {{- end }}
           # Rolling updates and the disruption budget wait for this, so no second broker stops before the first is back
-          # in all its ISRs.
+          # in all its ISRs, and can lead diskless partitions.
           readinessProbe:
             httpGet: {path: /readyz/in-sync, port: admin, scheme: {{ $scheme }}}
             periodSeconds: 2

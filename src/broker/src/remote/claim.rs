@@ -24,11 +24,17 @@
 //! A node that has joined a copy under a new ID has no rival. It waits as long as the copied nodes
 //! do, whose rejection stops their whole cluster.
 //!
+//! A node that rejoins a running cluster does not wait. A voter that has recently seen its own
+//! established claim *vouches* for the cluster in its heartbeats, and the controller passes that on
+//! to the starting nodes. It is kept only in memory, so a copy of the disks lacks it. Other brokers
+//! do not vouch, because a copy's controller can attract an original broker that does not vote.
+//!
 //! The *bucket* is the cluster's object store, and a *rival* is another process with the same node
 //! ID. A claim is made once per *generation*, a number that jumps when an operator deliberately
 //! gives the bucket to this cluster or restores from it. A process from before that jump may not
 //! reject the new owner's claim. The task that backs up the metadata calls [`acquire`].
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -37,16 +43,21 @@ use tailwater_metadata::cluster_request::ReportLostReplicasRequest;
 use tailwater_metadata::config::BucketConflict;
 use tailwater_metadata::{MetadataError, PRODUCER_ID_GAP, PRODUCER_IDS_PER_GENERATION};
 use tailwater_shards::object_store::PutMode;
-use tailwater_shards::{Counter, count, random_uuid, sleep, spawn, timeout};
+use tailwater_shards::sync::Notify;
+use tailwater_shards::{Counter, Instant, count, now, random_uuid, sleep, spawn, timeout};
 use tailwater_tiered::{Bucket, RemoteError};
 use uuid::Uuid;
 
 use super::task_interval;
+use crate::Broker;
 use crate::broker::BrokerShard;
 
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// The number of polls in a row that must find a new claim unchanged.
 const UNCHANGED_POLLS: u32 = 6;
+/// The number of poll intervals for which a process vouches after it has seen its claim. No rival
+/// can establish a claim in that time.
+const VOUCHING_POLLS: u32 = UNCHANGED_POLLS / 2;
 /// The minimum by which the generation rises when an operator makes a cluster take the bucket over.
 const TAKEOVER_GENERATIONS: u64 = (PRODUCER_ID_GAP / PRODUCER_IDS_PER_GENERATION).unsigned_abs();
 /// The minimum by which the generation rises in a restore, which is a standalone broker's only way
@@ -79,6 +90,55 @@ impl Claim {
             is_established: from.u8().ok()? != 0,
         })
     }
+}
+
+/// What this node and the rest of its cluster know about not being a copy. Only shard 0 uses it.
+#[derive(Default)]
+pub(super) struct Vouching {
+    /// The generation of this process's established claim, and until when it may vouch.
+    own: Cell<Option<(u64, Instant)>>,
+    /// The generation for which a voter vouches, according to the last heartbeat response.
+    received: Cell<Option<u64>>,
+    changed: Notify,
+}
+
+impl Broker {
+    /// Returns the generation in which this process knows that its cluster is not a copy of a
+    /// running cluster, if it does. Call it on shard 0.
+    pub fn generation_to_vouch_for(&self) -> Option<u64> {
+        let broker = &self.inner;
+        let (generation, expiry) = broker.remote.as_ref()?.vouching.own.get()?;
+        (now() < expiry && !broker.is_remote_halted()).then_some(generation)
+    }
+
+    /// Sets the generation for which a voter of this cluster currently vouches. Call it on shard 0
+    /// after every heartbeat.
+    pub fn set_vouched_generation(&self, generation: Option<u64>) {
+        if let Some(remote) = &self.inner.remote
+            && remote.vouching.received.replace(generation) != generation
+        {
+            remote.vouching.changed.notify_all();
+        }
+    }
+}
+
+/// Returns whether a voter vouches for this cluster in its current generation.
+fn is_vouched_for(broker: &BrokerShard) -> bool {
+    let remote = broker.remote.as_ref();
+    remote.is_some_and(|remote| remote.vouching.received.get() == Some(broker.bucket_generation()))
+}
+
+/// Sleeps for `duration`, or until a voter vouches for this cluster. Returns whether one does.
+pub(super) async fn wait_for_voucher(broker: &BrokerShard, duration: Duration) -> bool {
+    let Some(remote) = &broker.remote else {
+        return false;
+    };
+    let vouched = async {
+        while !is_vouched_for(broker) {
+            remote.vouching.changed.notified().await;
+        }
+    };
+    timeout(duration, vouched).await.is_ok()
 }
 
 /// The result of one poll.
@@ -130,11 +190,14 @@ pub(super) async fn acquire(
         previous.poll_interval.max(claimant.interval()) * UNCHANGED_POLLS
     });
 
-    // Put the claim, and poll until it has stayed unchanged for that long.
+    // Put the claim, and poll until it has stayed unchanged for that long, or a voter vouches.
     claimant.store(Uuid::nil()).await?;
     let mut held_for = Duration::ZERO;
     let mut replacements = 0u32;
     while held_for < wait && claimant.may_write() {
+        if wait_for_voucher(broker, claimant.interval()).await {
+            break;
+        }
         match claimant.poll().await? {
             ClaimState::Held => held_for += claimant.interval(),
             ClaimState::Replaced => {
@@ -173,7 +236,9 @@ impl Claimant {
     /// Marks the claim as established, and keeps polling for as long as this process may write.
     async fn keep(mut self) {
         self.is_established = true;
+        self.vouch_from(now());
         while self.may_write() {
+            sleep(self.interval()).await;
             // The bucket counts and logs failed requests.
             if matches!(self.poll().await, Ok(ClaimState::Rejected)) {
                 self.report_rejection().await;
@@ -185,18 +250,34 @@ impl Claimant {
         task_interval(self.bucket.config()).min(POLL_INTERVAL_MAX)
     }
 
-    /// Waits for one interval and reads the claim object. If the object has another process's
-    /// claim, rejects that claim.
+    /// Lets this process vouch for its cluster for a while after `seen_at`, when the object had
+    /// this claim. Does nothing until the claim is established.
+    fn vouch_from(&self, seen_at: Instant) {
+        if let Some(remote) = &self.broker.remote
+            && self.is_established
+            && self.may_write()
+        {
+            let expiry = seen_at + self.interval() * VOUCHING_POLLS;
+            remote.vouching.own.set(Some((self.generation, expiry)));
+        }
+    }
+
+    /// Reads the claim object. If the object has another process's claim, rejects that claim.
     async fn poll(&self) -> Result<ClaimState, RemoteError> {
-        sleep(self.interval()).await;
+        let began = now();
         let found = self
             .load(self.broker.broker_id())
             .await?
             .unwrap_or_default();
 
+        if found.id == self.id {
+            self.vouch_from(began);
+            return Ok(ClaimState::Held);
+        }
+
         // Leave the claim of a cluster that has taken the bucket over. Its metadata backups will
         // stop this process.
-        if found.id == self.id || self.generation < found.rival_generation_min {
+        if self.generation < found.rival_generation_min {
             return Ok(ClaimState::Held);
         }
 

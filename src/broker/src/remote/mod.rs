@@ -15,6 +15,7 @@
 //! - `startup_check` compares a standalone broker's logs with the bucket before anything is written
 //!   there.
 //! - `claim` and `compaction_hold` protect the bucket from a copy of the cluster's disks.
+//! - `readiness` tells whether this node could take over a diskless partition.
 //! - `topic_deletion` removes the objects of deleted topics.
 //! - `moving` hands a partition's pending work to another shard.
 //! - `read_only` follows another cluster's bucket, instead of all of the above.
@@ -38,6 +39,7 @@ pub(crate) mod journal_views;
 mod log_manager;
 mod moving;
 pub(crate) mod read_only;
+pub(crate) mod readiness;
 mod snapshot;
 mod startup_check;
 mod topic_deletion;
@@ -78,6 +80,9 @@ pub(crate) struct RemoteStorage {
     diskless: diskless::DisklessState,
     eviction: eviction::EvictionShard,
     pub(crate) diskless_quota: DisklessQuota,
+    vouching: claim::Vouching,
+    /// Whether the backup task's last update failed.
+    has_backup_failed: Cell<bool>,
     /// Ends the backup task's pause.
     backup_due: Notify,
     /// Makes the log manager look for partitions that have no task.
@@ -91,6 +96,8 @@ impl RemoteStorage {
             eviction: eviction::EvictionShard::default(),
             diskless_quota: DisklessQuota::new(config.journal_bytes_max()),
             access_probe: access_probe::AccessProbe::default(),
+            vouching: claim::Vouching::default(),
+            has_backup_failed: Cell::new(false),
             backup_due: Notify::new(),
             tiering_scan_due: Notify::new(),
             config,

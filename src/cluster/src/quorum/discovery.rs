@@ -29,12 +29,14 @@ type Probe = Result<PeerIdentity, ProbeError>;
 
 /// The reason why a voter's identity is unknown.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ProbeError {
+pub enum ProbeError {
+    /// Something other than a cluster listener responds at the voter's address.
     #[error(
         "not a cluster listener; --voters needs the cluster port, not the client port, and all \
          nodes must agree on TLS"
     )]
     NotClusterListener,
+    /// The connection or the request failed.
     #[error(transparent)]
     Peer(PeerError),
 }
@@ -111,6 +113,14 @@ async fn identify(peers: &PeerConnector, voter: &Voter) -> Probe {
         PeerError::Connection(ClientError::NotKafka { .. }) => ProbeError::NotClusterListener,
         error => ProbeError::Peer(error),
     })
+}
+
+/// Asks `voter` whether it belongs to a cluster. If it does, no new cluster can form with it.
+///
+/// # Errors
+/// Fails if the voter does not respond.
+pub async fn has_joined_cluster(peers: &PeerConnector, voter: &Voter) -> Result<bool, ProbeError> {
+    Ok(!identify(peers, voter).await?.is_empty)
 }
 
 /// Returns the identity of a voter, other than `node_id`, that knows a Raft leader. If `cluster_id`

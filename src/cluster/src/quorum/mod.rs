@@ -60,6 +60,7 @@ pub(crate) use metadata_log::UnpublishedMetadata;
 use metadata_log::{CommittedMetadata, initial_entry};
 use transport::{PeerTransport, RefusedConnections, moved_voters};
 
+pub use discovery::{ProbeError, has_joined_cluster};
 pub(crate) use discovery::{check_voters, discover};
 pub use recovery::{Survivor, recover_quorum};
 pub(crate) use restored::restored_state;
@@ -327,7 +328,8 @@ impl Quorum {
         contact.max(self.last_led_at.get())
     }
 
-    fn is_voter(&self, node_id: i32) -> bool {
+    /// Returns whether node `node_id` has a vote.
+    pub(crate) fn is_voter(&self, node_id: i32) -> bool {
         let voters = membership::voters(&self.raft.status());
         voters.iter().any(|voter| voter.node_id == node_id)
     }

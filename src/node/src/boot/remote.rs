@@ -14,6 +14,7 @@ use crate::remote_storage;
 
 const URL_KEY: &str = "remote-storage";
 const READ_ONLY_KEY: &str = "read-only";
+const NEW_CLUSTER_KEY: &str = "remote-new-cluster";
 const CLUSTER_ID_KEY: &str = "read-only-cluster-id";
 /// The file descriptors of an object store: up to 64 connections, and some for its runtime and for
 /// credentials.
@@ -48,6 +49,7 @@ pub(super) fn remote_config(
         .map_err(|error| settings.reject(url_key, error.to_string()))?;
 
     apply_intervals(settings, &mut config)?;
+    config.allows_new_cluster = settings.switch(NEW_CLUSTER_KEY)?;
 
     // Set no memory limit here. The server lowers this value to a share of `--memory`.
     config.memory_bytes = usize::MAX;

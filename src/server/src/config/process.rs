@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tailwater_client::AdminListener;
 use tracing::level_filters::LevelFilter;
 
-use crate::RuntimeStatus;
+use crate::{RuntimeStatus, WaitReason};
 
 /// The facilities of the process that runs a server.
 #[derive(Debug, Clone, Default)]
@@ -19,6 +20,12 @@ pub struct ProcessHandles {
     pub loggers: Option<Arc<dyn Loggers>>,
     /// How the shards run. The server replaces this value when it starts.
     pub runtime: RuntimeStatus,
+    /// What a startup on an empty data directory waits for, such as a restore.
+    pub startup_wait: WaitReason,
+    /// The time after which that wait fails the startup. Without a limit, it ends only at shutdown.
+    pub startup_wait_max: Option<Duration>,
+    /// Why a server that is ready could not yet take over from another node.
+    pub in_sync_wait: WaitReason,
 }
 
 /// The log levels of a process, which clients read and change as `BROKER_LOGGER` configs (KIP-412).

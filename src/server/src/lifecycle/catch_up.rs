@@ -1,9 +1,59 @@
-//! Counts the replicas of this node that are not yet back in the ISR after a start.
+//! Finds out what a node that has just started could not yet take over from another node.
 //!
-//! The node's readiness task calls [`CatchUp::update`] whenever the metadata changes, and publishes
-//! the count. A rolling restart can then wait for zero before it stops the next node.
+//! The node is *in sync* once its replicas are back in the ISR, it has its vote, and it could lead
+//! any diskless partition. Until then, its readiness task publishes a [`NotInSync`] for
+//! `/readyz/in-sync`, for which a rolling restart waits before it stops the next node.
 
+use tailwater_broker::{Broker, TakeoverObstacle};
+use tailwater_cluster::Node;
 use tailwater_metadata::{NO_LEADER, PartitionState};
+use tailwater_shards::{sleep, spawn};
+
+use crate::WaitReason;
+use crate::constants::FENCED_CHECK_INTERVAL;
+
+/// The reason why a node is not in sync.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum NotInSync {
+    #[error("replicas not yet in sync: {0}")]
+    Replicas(usize),
+    #[error("this voter has a new metadata log, and has not got its vote back yet")]
+    Vote,
+    #[error("cannot take over diskless partitions yet: {0}")]
+    Diskless(TakeoverObstacle),
+}
+
+impl NotInSync {
+    /// Checks everything but the replicas, which [`CatchUp`] counts. `node` is `None` on a
+    /// standalone broker.
+    pub(super) async fn find(broker: &Broker, node: Option<&Node>) -> Option<Self> {
+        if node.is_some_and(Node::awaits_vote) {
+            return Some(Self::Vote);
+        }
+        Box::pin(broker.takeover_obstacle())
+            .await
+            .map(Self::Diskless)
+    }
+}
+
+/// Sets `wait` for a standalone broker, and keeps it current in the background until the broker is
+/// in sync.
+pub(super) async fn track_standalone(broker: Broker, wait: WaitReason) {
+    let update = async move || {
+        let reason = NotInSync::find(&broker, None).await;
+        wait.set(reason.map(|reason| reason.to_string()));
+        reason.is_some()
+    };
+
+    if update().await {
+        let task = async move {
+            while update().await {
+                sleep(FENCED_CHECK_INTERVAL).await;
+            }
+        };
+        spawn("readiness", Box::pin(task)).detach();
+    }
+}
 
 /// A node's progress from joining its cluster until it is in the ISR of all its partitions.
 ///

@@ -14,7 +14,7 @@
 
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, OnceLock};
 
@@ -28,7 +28,8 @@ use tailwater_metadata::{Endpoint, MetadataError};
 use tailwater_shards::{Accepted, Listener, Mesh, ShardId, Task, shard, sleep, spawn};
 
 use super::acceptor::bind;
-use super::catch_up::CatchUp;
+use super::catch_up::{CatchUp, NotInSync};
+use super::restore_wait;
 use super::server::{ClusterInfo, ListenerInfo, StartInfo};
 use super::shard_main::{Message, ShardMain, ShardResponse, StartedShards};
 use super::startup::{Booted, Recovery};
@@ -46,7 +47,6 @@ use crate::shard::Shard;
 #[derive(Debug, Default)]
 pub struct NodeStatus {
     is_ready: AtomicBool,
-    replicas_catching_up: AtomicUsize,
     failure: OnceLock<String>,
     /// The node's gauges for the metrics.
     pub gauges: ClusterGauges,
@@ -57,12 +57,6 @@ impl NodeStatus {
     /// controller.
     pub fn is_ready(&self) -> bool {
         self.is_ready.load(Ordering::Acquire)
-    }
-
-    /// Returns the number of replicas that are not yet back in sync since the node started or was
-    /// fenced. It is meaningful once [`is_ready`](Self::is_ready) has returned true.
-    pub fn replicas_catching_up(&self) -> usize {
-        self.replicas_catching_up.load(Ordering::Relaxed)
     }
 
     /// Returns why the node could not continue, if it shut down because of a failure.
@@ -252,6 +246,11 @@ impl ShardMain {
     ) -> Result<StartedNode, StartError> {
         let context = &self.context;
         let cluster = self.cluster();
+        let peers = Some(&cluster.security.connector);
+        restore_wait::run(&context.config, peers)
+            .boxed_local()
+            .await?;
+
         let addr = cluster.config.listen;
         let listen = |error| StartError::Listen { addr, error };
         let listener = bind(addr).await.map_err(listen)?;
@@ -383,16 +382,19 @@ impl ShardMain {
         Ok(())
     }
 
-    /// Keeps [`NodeStatus::is_ready`] and [`NodeStatus::replicas_catching_up`] current. Never
+    /// Keeps [`NodeStatus::is_ready`] current, and the reason why the node is not in sync. Never
     /// returns.
     async fn track_readiness(&self, broker: &Broker, node: &Node) {
         let status = &self.cluster().status;
-        let id = self.context.config.node_id;
+        let config = &self.context.config;
+        let id = config.node_id;
         let mut catch_up = CatchUp::new(id);
         let mut counted_version = None;
+        let mut replicas_behind = 0;
+        let mut is_in_sync = false;
         loop {
-            // The block drops the metadata image before the sleep.
-            {
+            // The block drops the metadata image before the next await.
+            let is_unfenced = {
                 let image = broker.image();
                 let registration = image.cluster().and_then(|cluster| cluster.broker(id));
                 let is_unfenced = registration.is_some_and(|own| !own.is_fenced);
@@ -404,16 +406,29 @@ impl ShardMain {
                 if version != counted_version {
                     counted_version = version;
                     let states = image.topics().flat_map(|topic| &topic.states);
-                    let count = catch_up.update(is_unfenced, states);
-                    status.replicas_catching_up.store(count, Ordering::Relaxed);
+                    replicas_behind = catch_up.update(is_unfenced, states);
                 }
+                is_unfenced
+            };
 
-                // Store with `Release`, so that a thread that sees the node as ready also sees the
-                // count.
-                status
-                    .is_ready
-                    .store(is_unfenced && node.is_connected(), Ordering::Release);
+            // A node stays in sync until it is fenced. An outage of the bucket would otherwise fail
+            // the readiness probes of all nodes at once, although they still serve local topics.
+            is_in_sync &= is_unfenced;
+            if is_unfenced && !is_in_sync {
+                let reason = if replicas_behind > 0 {
+                    Some(NotInSync::Replicas(replicas_behind))
+                } else {
+                    NotInSync::find(broker, Some(node)).await
+                };
+                is_in_sync = reason.is_none();
+                let message = reason.map(|reason| reason.to_string());
+                config.process.in_sync_wait.set(message);
             }
+
+            // Store this last, so that a thread that sees the node as ready also sees the reason.
+            status
+                .is_ready
+                .store(is_unfenced && node.is_connected(), Ordering::Release);
             sleep(FENCED_CHECK_INTERVAL).await;
         }
     }

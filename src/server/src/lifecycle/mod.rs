@@ -9,6 +9,7 @@ mod catch_up;
 pub(crate) mod cluster_node;
 mod iops_estimate;
 mod per_shard;
+mod restore_wait;
 pub(crate) mod server;
 pub(crate) mod server_context;
 mod shard_main;

@@ -7,6 +7,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tailwater_cluster::Voter;
 use tailwater_link::Links;
@@ -25,6 +26,10 @@ use crate::memory::plan::MemoryPlan;
 use crate::observability::metrics_collector::MetricsCollector;
 use crate::observability::runtime_status::RuntimeStatus;
 use crate::observability::shard_query::ShardQueries;
+use crate::observability::wait_reason::WaitReason;
+
+/// The longest that an embedded server waits for a restore. Its caller cannot interrupt the wait.
+const EMBEDDED_STARTUP_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The entry point for starting a server.
 #[derive(Debug)]
@@ -34,6 +39,9 @@ impl Server {
     /// Recovers the data directory, starts the shards and opens the listeners. Clients can connect
     /// once this returns. A cluster node does not wait for other nodes, and serves clients only
     /// once it has joined them.
+    ///
+    /// If the data directory is empty and the bucket may have a backup, this blocks until the
+    /// cluster has been restored; see [`ProcessHandles`](crate::ProcessHandles).
     ///
     /// # Errors
     /// Startup failed before any request was served.
@@ -47,7 +55,8 @@ impl Server {
     ///
     /// # Errors
     /// Startup failed before any request was served.
-    pub fn start_embedded(config: ServerConfig) -> Result<RunningServer, StartError> {
+    pub fn start_embedded(mut config: ServerConfig) -> Result<RunningServer, StartError> {
+        config.process.startup_wait_max = Some(EMBEDDED_STARTUP_WAIT_MAX);
         let run = RunConfig {
             is_embedded: true,
             ..RunConfig::new(config.cpus.clone())
@@ -94,6 +103,7 @@ impl Server {
         );
         let links = context.links.clone();
         let node_status = context.node_status();
+        let in_sync_wait = context.config.process.in_sync_wait.clone();
 
         let main = move |me| Arc::clone(&context).run(me);
         let running = tailwater_shards::run(run.clone(), main).map_err(|error| {
@@ -116,6 +126,7 @@ impl Server {
                     metrics_collector,
                     links,
                     node_status,
+                    in_sync_wait,
                     runtime,
                     running,
                 })
@@ -337,6 +348,7 @@ pub struct RunningServer {
     metrics_collector: MetricsCollector,
     links: Arc<Links>,
     node_status: Option<Arc<NodeStatus>>,
+    in_sync_wait: WaitReason,
     runtime: RuntimeStatus,
     running: Running,
 }
@@ -394,6 +406,12 @@ impl RunningServer {
     /// Returns the status of a cluster node, or `None` for a standalone broker.
     pub fn node_status(&self) -> Option<Arc<NodeStatus>> {
         self.node_status.clone()
+    }
+
+    /// Returns the handle that tells why the server could not yet take over from another node. It
+    /// is meaningful while the server is ready.
+    pub fn in_sync_wait(&self) -> WaitReason {
+        self.in_sync_wait.clone()
     }
 
     /// Returns the handle that reports a fatal error or a panic, if the server is embedded.

@@ -35,10 +35,10 @@ use crate::constants::{DRAIN_BARRIER_MAX, DRAIN_MAX, STORAGE_SHUTDOWN_MAX};
 use crate::error::StartError;
 use crate::lifecycle::acceptor::{Acceptor, bind, listen_at_shards};
 use crate::lifecycle::cluster_node::{ClusterShard, RunningNode};
-use crate::lifecycle::iops_estimate;
 use crate::lifecycle::server::StartInfo;
 use crate::lifecycle::server_context::ServerContext;
 use crate::lifecycle::startup::{self, Booted, Recovery, ShardBootState};
+use crate::lifecycle::{catch_up, iops_estimate, restore_wait};
 use crate::net::balancer::{ConnectionBalancer, SaturationDetector};
 use crate::net::connection_quotas::{ConnectionPermit, ConnectionQuotas, ConnectionRejected};
 use crate::observability::consumer_lag::LagCollector;
@@ -363,6 +363,9 @@ impl ShardMain {
         &self,
         mesh: &Mesh<Message, ShardResponse>,
     ) -> Result<(Vec<Listener>, StartInfo), StartError> {
+        restore_wait::run(&self.context.config, None)
+            .boxed_local()
+            .await?;
         let StartedShards {
             listeners, info, ..
         } = self.start_shards(mesh).await?;
@@ -390,6 +393,10 @@ impl ShardMain {
                 })?;
         }
 
+        let in_sync_wait = self.context.config.process.in_sync_wait.clone();
+        catch_up::track_standalone(broker.clone(), in_sync_wait)
+            .boxed_local()
+            .await;
         self.start_security_refresh(broker).await;
         Ok((listeners, info))
     }

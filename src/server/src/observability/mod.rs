@@ -17,3 +17,4 @@ pub(crate) mod shard_query;
 pub(crate) mod shard_report;
 pub(crate) mod share_progress;
 pub(crate) mod slow_request;
+pub(crate) mod wait_reason;

@@ -25,6 +25,23 @@ impl SimCluster {
             .expect("the node is in a cluster")
     }
 
+    /// Returns the message with which a node's `/readyz/in-sync` fails, or `None` if it succeeds.
+    pub fn in_sync_wait(&self, node: i32) -> Option<String> {
+        let process = &self.node(node).config.process;
+        if self.is_ready(node) {
+            return process.in_sync_wait.get();
+        }
+        let reason = process.startup_wait.get();
+        Some(reason.unwrap_or_else(|| "not ready".to_owned()))
+    }
+
+    /// Waits until a node's `/readyz/in-sync` succeeds. Returns the time taken.
+    pub fn wait_until_node_in_sync(&mut self, node: i32) -> Duration {
+        self.wait_until(&format!("node {node} to be in sync"), WAIT_MAX, |cluster| {
+            cluster.in_sync_wait(node).is_none()
+        })
+    }
+
     /// Runs a command on the machine of a stopped node. Returns `None` if its process was killed.
     pub fn run_offline<T: 'static>(
         &mut self,

@@ -93,6 +93,23 @@ pub fn choose_cluster(
     })
 }
 
+/// Returns the ID of any cluster that has a metadata backup in the bucket. Only lists objects, so
+/// it needs no master key.
+///
+/// # Errors
+/// Fails if a listing does.
+pub fn find_backup(config: &RemoteConfig) -> LocalBoxFuture<'_, Result<Option<Uuid>, BackupError>> {
+    Box::pin(async move {
+        for id in Bucket::cluster_ids(config).await? {
+            let bucket = Bucket::new(config.clone(), id);
+            if MetadataBackup::latest_number(&bucket).await?.is_some() {
+                return Ok(Some(id));
+            }
+        }
+        Ok(None)
+    })
+}
+
 /// The process that wrote a backup, and the position of its metadata in the cluster's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Provenance {

@@ -47,7 +47,7 @@ use tailwater_tiered::Bucket;
 use uuid::Uuid;
 
 use self::format::{BackupContents, Provenance, manifest_kind};
-pub use self::format::{BackupError, MetadataBackup, choose_cluster};
+pub use self::format::{BackupError, MetadataBackup, choose_cluster, find_backup};
 use super::claim;
 use crate::broker::BrokerShard;
 
@@ -60,8 +60,11 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 const SETTLED_CHECKS: u32 = 5;
 /// The most startup checks, after which the node uses the bucket anyway.
 const STARTUP_CHECKS_MAX: u32 = 60;
-/// The longest interval between two startup checks.
+/// The longest interval between two startup checks, and between two attempts to get a first backup.
 const STARTUP_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// The longest interval at which a starting node checks whether it has joined its cluster. It also
+/// replaces the task interval in the deferral of a cluster's first backup.
+const JOIN_CHECK_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 /// Returns whether a leader in `leader_epoch` may write the partition's manifest.
 pub(crate) fn is_backed_up(broker: &BrokerShard, tp: TopicPartition, leader_epoch: i32) -> bool {
@@ -163,7 +166,11 @@ impl BackupTask {
             // the operator has left the bucket to the other cluster (`Detached`).
             let recorded_conflict = self.broker.settings().bucket_conflict;
             if !self.has_conflict && recorded_conflict == BucketConflict::None {
-                if let Err(error) = self.update().await {
+                let result = self.update().await;
+                if let Some(remote) = &self.broker.remote {
+                    remote.has_backup_failed.set(result.is_err());
+                }
+                if let Err(error) = result {
                     count(Counter::RemoteMetadataBackupErrors);
                     if now() >= next_warning {
                         next_warning = now() + LOG_INTERVAL;
@@ -206,7 +213,13 @@ impl BackupTask {
                 self.broker.record_node_conflict().await;
             }
 
-            self.pause(self.interval).await;
+            // Try again soon while no backup is known, because the node cannot write without one.
+            if self.latest.is_none() && !self.broker.is_remote_halted() {
+                self.pause(self.interval.min(STARTUP_CHECK_INTERVAL_MAX))
+                    .await;
+            } else {
+                self.pause(self.interval).await;
+            }
         }
     }
 
@@ -222,12 +235,12 @@ impl BackupTask {
     ///
     /// Each new leader compares its log with the bucket, and may report a conflict. Every write to
     /// the bucket needs a known backup, so this wait holds back the writes of all partitions until
-    /// those reports are in.
+    /// those reports are in. A node that rejoins a running cluster does not wait.
     async fn wait_for_leaders(&self) {
         let broker = &self.broker;
         let interval = self.interval.min(STARTUP_CHECK_INTERVAL_MAX);
         while broker.bucket().is_none() && !broker.is_stopping() {
-            sleep(interval).await;
+            sleep(interval.min(JOIN_CHECK_INTERVAL_MAX)).await;
         }
 
         let mut settled = 0;
@@ -254,7 +267,9 @@ impl BackupTask {
             } else {
                 0
             };
-            sleep(interval).await;
+            if claim::wait_for_voucher(broker, interval).await {
+                return;
+            }
         }
     }
 
@@ -381,8 +396,13 @@ impl BackupTask {
         let earlier = brokers
             .filter(|other| other.is_active() && other.identity.id < self.broker.broker_id());
         // Each earlier node takes up to one interval to notice the change, and gets another
-        // interval to write.
-        self.interval * (2 * earlier.count()).min(DEFERRAL_INTERVALS_MAX) as u32
+        // interval to write. All nodes notice at once that a first backup is missing.
+        let interval = if self.latest.is_some() {
+            self.interval
+        } else {
+            self.interval.min(JOIN_CHECK_INTERVAL_MAX)
+        };
+        interval * (2 * earlier.count()).min(DEFERRAL_INTERVALS_MAX) as u32
     }
 
     /// Returns whether `contents` differ from the newest backup and come from later metadata.

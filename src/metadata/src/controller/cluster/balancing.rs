@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::brokers::{ActiveBrokers, Health};
 use super::partition_change::{Election, PartitionChange, without};
-use super::{PendingStates, reassignment};
+use super::{PendingStates, diskless, reassignment};
 use crate::balancer::{self, Action, Change, LoadReport, Observation};
 use crate::config::{BrokerScope, LEADER_RACK_CONFIG, Overrides};
 use crate::{Controller, MetadataError, MetadataRecord, NO_LEADER, PartitionState, Topic};
@@ -81,6 +81,9 @@ impl Controller {
                     return None;
                 }
                 self.check_not_cordoned(&added).ok()?;
+                if topic.config.is_diskless {
+                    diskless::check_target(target, brokers).ok()?;
+                }
 
                 // Start an ordinary reassignment that may not change the replication factor, and
                 // mark it as the balancer's own.

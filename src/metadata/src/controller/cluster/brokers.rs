@@ -24,6 +24,8 @@ pub(super) struct ActiveBrokers {
     /// Sorted by ID.
     active: Vec<(i32, Health)>,
     registered: RedBlackTreeMapSync<i32, BrokerRegistration>,
+    /// The brokers that get no new replicas.
+    cordoned: Vec<i32>,
     /// Chooses brokers for diskless partitions, which any broker can lead because their records are
     /// in object storage. It counts its choices for as long as this value lives.
     pub(super) diskless: DisklessPlacer,
@@ -46,9 +48,14 @@ impl ActiveBrokers {
         };
 
         let active = cluster.brokers().filter(|broker| broker.is_active());
-        let ids = active.map(|broker| broker.identity.id);
+        let ids: Vec<i32> = active.map(|broker| broker.identity.id).collect();
         Self {
-            active: ids.map(|id| (id, health(id))).collect(),
+            cordoned: ids
+                .iter()
+                .copied()
+                .filter(|id| cluster.is_cordoned(*id))
+                .collect(),
+            active: ids.into_iter().map(|id| (id, health(id))).collect(),
             registered: cluster.brokers.clone(),
             diskless: DisklessPlacer::new(image, sessions),
         }
@@ -63,6 +70,11 @@ impl ActiveBrokers {
         let index = self.active.binary_search_by_key(&id, |(id, _)| *id).ok()?;
         let (_, health) = self.active[index];
         Some(health)
+    }
+
+    /// Returns whether an active broker is cordoned.
+    pub(super) fn is_cordoned(&self, id: i32) -> bool {
+        self.cordoned.contains(&id)
     }
 
     /// Returns whether `rack` is set and the broker is registered in it. The broker need not be

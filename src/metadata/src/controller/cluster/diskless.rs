@@ -46,6 +46,13 @@ fn check_one_replica(replicas: &[i32]) -> Result<(), MetadataError> {
 /// Checks the target of a diskless partition's reassignment, which completes at once.
 pub(super) fn check_target(target: &[i32], brokers: &ActiveBrokers) -> Result<(), MetadataError> {
     check_one_replica(target)?;
+    if brokers.diskless.is_starting(target[0]) {
+        return Err(MetadataError::InvalidReplicaAssignment(format!(
+            "Broker {} cannot take a diskless partition until it may write to the bucket. Wait for \
+             its /readyz/in-sync.",
+            target[0]
+        )));
+    }
     match brokers.health(target[0]) {
         Some(Health::Healthy) if !brokers.diskless.failing.contains(&target[0]) => Ok(()),
         _ => Err(MetadataError::InvalidReplicaAssignment(format!(
@@ -60,8 +67,8 @@ pub(super) fn check_target(target: &[i32], brokers: &ActiveBrokers) -> Result<()
 #[derive(Default)]
 pub(super) struct DisklessPlacer {
     image: Option<MetadataImage>,
-    /// The brokers that have only just registered. A new process does not write to the bucket until
-    /// it has made sure that no copy of its node is running, so it could not serve a partition yet.
+    /// The brokers that may not write to the bucket yet, and so could not serve a partition. A new
+    /// process must first know that it does not belong to a copy of a running cluster.
     starting: Vec<i32>,
     /// The brokers that report [`BucketAccess::Failing`]. Both lists are normally empty, because
     /// brokers probe the bucket only during an outage.
@@ -82,6 +89,11 @@ impl DisklessPlacer {
             working: sessions.with_bucket(BucketAccess::Working),
             loads: OnceCell::new(),
         }
+    }
+
+    /// Returns whether broker `id` may not write to the bucket yet.
+    pub(super) fn is_starting(&self, id: i32) -> bool {
+        self.starting.contains(&id)
     }
 
     /// Completes any reassignment of `state`, and moves the partition if another broker is more

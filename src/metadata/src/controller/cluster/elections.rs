@@ -2,7 +2,8 @@
 //!
 //! A partition's preferred leader is its first replica. When that replica is in the ISR but does
 //! not lead, typically after a restart, [`PreferredLeaderSchedule`] notes a time at which to elect
-//! it. The controller's tick then holds the due elections in small rounds.
+//! it. The controller's tick then holds the due elections in small rounds. The same schedule
+//! [returns diskless partitions](super::diskless_return) to their brokers.
 
 use std::time::Duration;
 
@@ -36,7 +37,8 @@ pub(super) struct PreferredLeaderSchedule {
 
 fn awaits_preferred_leader(state: &PartitionState) -> bool {
     let preferred = state.replicas.first();
-    preferred.is_some_and(|id| *id != state.leader && state.isr.contains(id))
+    state.displaced_from.is_some()
+        || preferred.is_some_and(|id| *id != state.leader && state.isr.contains(id))
 }
 
 impl PreferredLeaderSchedule {
@@ -132,13 +134,34 @@ impl Controller {
                 && elect(topic, index, Election::Preferred, &brokers, &mut pending)
                     == Err(MetadataError::PreferredLeaderNotAvailable)
             {
-                // The preferred replica is degraded or in maintenance, so try again later.
-                self.control_mut()
-                    .schedule
-                    .insert(TopicIdPartition::new(id, index), now);
+                // The preferred replica is degraded or in maintenance, so try again later. A
+                // diskless partition whose broker is down is scheduled when that broker returns.
+                let preferred = topic
+                    .state(index)
+                    .and_then(PartitionState::preferred_leader);
+                if preferred.is_some_and(|broker| brokers.health(broker).is_some()) {
+                    self.control_mut()
+                        .schedule
+                        .insert(TopicIdPartition::new(id, index), now);
+                }
             }
         }
         self.write_pending(pending, records);
+    }
+
+    /// Schedules the return of the diskless partitions that have left broker `id`, which has just
+    /// been unfenced.
+    pub(super) fn schedule_diskless_returns(&mut self, id: i32) {
+        let image = self.state.image().clone();
+        let control = self.control_mut();
+        for topic in image.topics().filter(|topic| topic.config.is_diskless) {
+            for (index, state) in (0..).zip(&topic.states) {
+                if state.displaced_from == Some(id) {
+                    let partition = TopicIdPartition::new(topic.id, index);
+                    control.schedule.insert(partition, control.sessions.now());
+                }
+            }
+        }
     }
 
     /// Handles ElectLeaders. Returns one result for each partition.
@@ -200,7 +223,7 @@ fn partitions_needing(election: Election, image: &MetadataImage) -> Vec<(String,
 
 fn is_needed(election: Election, state: &PartitionState) -> bool {
     match election {
-        Election::Preferred => state.replicas.first() != Some(&state.leader),
+        Election::Preferred => state.preferred_leader() != Some(state.leader),
         Election::IfNeeded | Election::Unclean => state.leader == NO_LEADER,
     }
 }

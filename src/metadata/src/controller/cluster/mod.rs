@@ -18,6 +18,7 @@ mod brokers;
 mod bucket_conflict;
 mod configs;
 pub(super) mod diskless;
+mod diskless_return;
 mod elections;
 mod partition_change;
 mod placement;

@@ -35,6 +35,7 @@ use smallvec::SmallVec;
 use tailwater_mutant::{self as mutant, Mutant};
 
 use super::brokers::{ActiveBrokers, Health};
+use super::diskless_return;
 use crate::config::TopicConfig;
 use crate::{BrokerIds, LogReset, NO_LEADER, PartitionState};
 
@@ -146,7 +147,7 @@ impl<'a> PartitionChange<'a> {
         // A diskless partition has its records in object storage, so any broker can lead it and the
         // rules above do not apply.
         let leader = if self.config.is_diskless {
-            brokers.diskless.place(&mut self.draft, brokers, rack)
+            diskless_return::place(&mut self.draft, self.election, brokers, rack)
         } else {
             self.elect()
         };

@@ -113,6 +113,9 @@ pub(super) fn start(
     // flag, so that an operator's request takes the move over. When the balancer is the caller, it
     // sets the flag again afterwards.
     state.is_balancing = false;
+
+    // The target also replaces the broker to which a diskless partition was to return.
+    state.displaced_from = None;
     Ok(())
 }
 

@@ -95,7 +95,7 @@ impl Controller {
         self.write(MetadataRecord::SetBroker(registration), records);
         let sessions = &mut self.control_mut().sessions;
         sessions.remove(id);
-        sessions.renew(id).registered_at = Some(sessions.now());
+        sessions.renew(id);
 
         if is_lost {
             self.remove_lost_broker(id, records);
@@ -236,6 +236,8 @@ impl Controller {
         let broker = self.check_broker_epoch(id, request.broker_epoch)?.clone();
         let session = self.control_mut().sessions.renew(id);
         session.metadata_version = request.metadata_version;
+        session.awaits_bucket = request.awaits_bucket;
+        session.vouched_generation = request.vouched_generation;
         let was_degraded = std::mem::replace(&mut session.is_degraded, request.is_degraded);
         let old_access = std::mem::replace(&mut session.bucket, request.bucket);
 
@@ -258,7 +260,13 @@ impl Controller {
 
         self.update_bucket_reader(request, records);
 
+        let vouched_generation = if request.awaits_bucket {
+            self.control().sessions.vouched_generation()
+        } else {
+            None
+        };
         Ok(BrokerHeartbeatResponse {
+            vouched_generation,
             is_fenced: self.broker(id).is_none_or(|broker| broker.is_fenced),
             should_shut_down,
             should_probe_bucket: self.control().sessions.has_bucket_outage(),
@@ -330,9 +338,11 @@ impl Controller {
     }
 
     fn unfence(&mut self, mut broker: BrokerRegistration, records: &mut Records) {
+        let id = broker.identity.id;
         broker.is_fenced = false;
         self.write(MetadataRecord::SetBroker(broker), records);
         self.elect_missing_leaders(records);
+        self.schedule_diskless_returns(id);
     }
 
     /// Holds an election for every partition that has no leader.

@@ -20,9 +20,6 @@ const FENCE_TIME_MIN: Duration = Duration::from_millis(500);
 const FENCE_TIME_MAX: Duration = Duration::from_secs(16);
 /// The longest that a controlled shutdown waits for the brokers to apply its leader changes.
 const SHUTDOWN_WAIT_MAX: Duration = Duration::from_secs(2);
-/// The time after its registration in which a broker may not use the bucket yet. It first makes
-/// sure that no copy of its node is running.
-const STARTUP_TIME: Duration = Duration::from_secs(40);
 
 /// What the controller knows about one incarnation of a broker.
 #[derive(Clone, Debug, Default)]
@@ -35,8 +32,11 @@ pub(super) struct Session {
     pub(super) is_degraded: bool,
     /// The access to the bucket that the last heartbeat reported.
     pub(super) bucket: Option<BucketAccess>,
-    /// The time of the registration, if this controller handled it.
-    pub(super) registered_at: Option<Duration>,
+    /// Whether the last heartbeat reported that the broker may not write to the bucket yet.
+    pub(super) awaits_bucket: bool,
+    /// The generation of the bucket for which the last heartbeat vouched. It must never be stored
+    /// in the metadata, because a copy of the disks would then have it too.
+    pub(super) vouched_generation: Option<u64>,
     /// What the broker's controlled shutdown waits for, once it has begun.
     shutdown: Option<ShutdownWait>,
     /// The time of the last failure, and how long the broker stays fenced after it.
@@ -146,12 +146,18 @@ impl Sessions {
         session.filter(|session| session.metadata_version > 0)
     }
 
-    /// Returns the brokers that have only just registered.
+    /// Returns the brokers that may not write to the bucket yet.
     pub(super) fn starting(&self) -> Vec<i32> {
-        let is_recent = |at| self.now < at + STARTUP_TIME;
-        let starting = (self.by_broker.iter())
-            .filter(|(_, session)| session.registered_at.is_some_and(is_recent));
+        let sessions = self.by_broker.iter();
+        let starting = sessions.filter(|(_, session)| session.awaits_bucket);
         starting.map(|(id, _)| *id).collect()
+    }
+
+    /// Returns the highest generation of the bucket for which a live broker vouches.
+    pub(super) fn vouched_generation(&self) -> Option<u64> {
+        let live = self.by_broker.iter().filter(|(id, _)| self.is_live(**id));
+        live.filter_map(|(_, session)| session.vouched_generation)
+            .max()
     }
 
     pub(super) fn is_degraded(&self, id: i32) -> bool {

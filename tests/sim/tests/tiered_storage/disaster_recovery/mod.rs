@@ -3,6 +3,7 @@
 pub(crate) mod backups;
 mod clusters;
 mod disk_snapshots;
+mod empty_disks;
 mod journals;
 mod restores;
 mod single_topics;

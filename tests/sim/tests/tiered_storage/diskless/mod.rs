@@ -5,6 +5,7 @@ pub(crate) mod journals;
 pub(crate) mod losses;
 mod outages;
 mod racks;
+mod restarts;
 mod stragglers;
 pub(crate) mod takeovers;
 

@@ -39,9 +39,9 @@ fn partition_moves_to_the_most_suitable_broker_in_a_new_epoch() {
     cluster.create(diskless("t", 1)).unwrap();
     cluster.reassign(Some(&[1])).unwrap();
     let epoch = cluster.state().leader_epoch;
-    cluster.advance(60_000, &[1, 2, 3]);
     cluster.restart(2, Restart::Clean);
-    cluster.heartbeat(2);
+    cluster.heartbeat_with(2, |request| request.awaits_bucket = true);
+    cluster.reassign(Some(&[2])).unwrap_err();
     cluster.fence(1);
     cluster.assert_partition(3, &[3], &[]);
     cluster
@@ -56,6 +56,80 @@ fn partition_moves_to_the_most_suitable_broker_in_a_new_epoch() {
     let state = cluster.state();
     assert_eq!((state.leader, &state.replicas[..]), (1, &[1][..]));
     assert_eq!((state.leader_epoch, state.reset), (epoch + 4, None));
+}
+
+/// Creates the diskless topic `t` on broker 1, and fences that broker.
+fn cluster_with_displaced_partition() -> Cluster {
+    let mut cluster = cluster_with_bucket();
+    cluster.create(diskless("t", 1)).unwrap();
+    cluster.reassign(Some(&[1])).unwrap();
+    cluster.fence(1);
+    cluster.assert_partition(2, &[2], &[]);
+    cluster
+}
+
+#[test]
+fn partition_returns_to_its_broker_after_further_moves_and_a_new_controller() {
+    let mut cluster = cluster_with_displaced_partition();
+    cluster.fence(2);
+    cluster.controller = Controller::activate(restore(&cluster.follower, &[]), CONFIG, cluster.now);
+    cluster.advance(100_000, &[2, 3]);
+    cluster.assert_partition(3, &[3], &[]);
+
+    cluster.restart(1, Restart::Clean);
+    cluster.advance(29_000, &[1, 2, 3]);
+    cluster.assert_partition(3, &[3], &[]);
+    cluster.advance(2_000, &[1, 2, 3]);
+    cluster.assert_partition(1, &[1], &[]);
+    assert_eq!(cluster.state().displaced_from, None);
+}
+
+#[test]
+fn partition_returns_only_to_a_broker_that_can_take_it_over() {
+    let mut cluster = cluster_with_displaced_partition();
+    let obstacles: [fn(&mut BrokerHeartbeatRequest); 3] = [
+        |request| request.awaits_bucket = true,
+        |request| request.is_degraded = true,
+        |request| request.bucket = Some(BucketAccess::Failing),
+    ];
+    for obstacle in obstacles {
+        cluster.heartbeat_with(1, obstacle);
+        let error = cluster.elect(false).unwrap_err();
+        assert_eq!(error, MetadataError::PreferredLeaderNotAvailable);
+    }
+
+    for (key, value) in [(MAINTENANCE_CONFIG, "true"), ("cordoned.log.dirs", "*")] {
+        cluster.configure("1", key, Some(value)).unwrap();
+        cluster.advance(70_000, &[1, 2, 3]);
+        cluster.assert_partition(2, &[2], &[]);
+        cluster.configure("1", key, None).unwrap();
+    }
+    cluster.advance(31_000, &[1, 2, 3]);
+    cluster.assert_partition(1, &[1], &[]);
+}
+
+#[test]
+fn reassigned_partition_does_not_return() {
+    for target in [2, 3] {
+        let mut cluster = cluster_with_displaced_partition();
+        cluster.reassign(Some(&[target])).unwrap();
+        cluster.advance(70_000, &[1, 2, 3]);
+        cluster.assert_partition(target, &[target], &[]);
+    }
+}
+
+#[test]
+fn only_a_live_broker_vouches_for_a_starting_one() {
+    let mut cluster = cluster_with_bucket();
+    let vouched = |cluster: &mut Cluster| {
+        let response = cluster.heartbeat_with(2, |request| request.awaits_bucket = true);
+        response.vouched_generation
+    };
+    assert_eq!(vouched(&mut cluster), None);
+    cluster.heartbeat_with(1, |request| request.vouched_generation = Some(7));
+    assert_eq!(vouched(&mut cluster), Some(7));
+    cluster.fence(1);
+    assert_eq!(vouched(&mut cluster), None);
 }
 
 /// Sends a mark for the topic `t`, as its leader but for `edit`, and returns whether it was

@@ -188,6 +188,8 @@ impl Cluster {
             wants_shutdown: false,
             is_degraded: false,
             bucket: None,
+            awaits_bucket: false,
+            vouched_generation: None,
         }
     }
 
