@@ -105,6 +105,9 @@ def test_client_failover(cluster):
 def cluster_with_bucket(deploy):
     """Three voters on loopback with a bucket. Its intervals are the defaults, except that segments roll sooner."""
     with deploy("rolling-restart", Cluster) as cluster:
+        # Three nodes and nine probes share the machine.
+        cluster.shapes = ((None, 1),)
+        cluster.configure({"offsets.topic.num.partitions": 3})
         yield cluster.start("--remote-storage", (cluster.work / "bucket").as_uri(), "--remote-roll-interval", "10s")
 
 

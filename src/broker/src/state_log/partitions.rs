@@ -14,7 +14,6 @@ use uuid::Uuid;
 /// The most partitions that one event lists.
 const LISTED_MAX: usize = 16;
 
-const REASSIGNED: &str = "reassignment";
 const UNCLEAN: &str = "unclean election";
 
 /// One aspect of a partition's new state.
@@ -162,7 +161,7 @@ fn transitions<'a>(
     if old.replicas != new.replicas {
         let from = &*old.replicas;
         let to = &*new.replicas;
-        found.push((Transition::Replicas { from, to }, REASSIGNED));
+        found.push((Transition::Replicas { from, to }, move_reason(old, new)));
     }
     if old.leader != new.leader {
         let from = old.leader;
@@ -188,6 +187,17 @@ fn transitions<'a>(
         ));
     }
     found
+}
+
+/// Returns why a partition has other replicas.
+fn move_reason(old: &PartitionState, new: &PartitionState) -> &'static str {
+    if old.displaced_from == Some(new.leader) {
+        "diskless partition returns to its broker"
+    } else if new.displaced_from.is_some() {
+        "diskless partition's broker is stopping or unavailable"
+    } else {
+        "reassignment"
+    }
 }
 
 /// Returns why a partition has a new leader.
@@ -233,7 +243,7 @@ fn removal_reason(
     image: &MetadataImage,
 ) -> &'static str {
     if !new.replicas.contains(&broker) {
-        return REASSIGNED;
+        return move_reason(old, new);
     }
     if new.reset != old.reset && new.leader == old.leader {
         return "leader adopts the bucket's records";

@@ -38,7 +38,7 @@ const ENTRY_BYTES: usize = 60;
 const INDEX_BYTES_MAX: u64 = 16 << 20;
 /// The size of an object's first get. It covers the index of 1,000 partitions, and all of a small
 /// object.
-const HEAD_BYTES: u64 = 64 << 10;
+pub(super) const HEAD_BYTES: u64 = 64 << 10;
 
 /// The index entry of one partition's consecutive batches.
 #[derive(Debug, Clone)]

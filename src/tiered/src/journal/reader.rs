@@ -36,14 +36,15 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::try_join_all;
+use futures_util::{StreamExt, stream};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::yield_if_due;
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
 use super::fence::{self, Fences};
-use super::object::{Section, StoredObject, object_name};
+use super::object::{HEAD_BYTES, Section, StoredObject, object_name};
 use super::writer::PUTS_MAX;
 use super::{JournalListing, JournalRef};
 use crate::{Bucket, Manifest, RemoteError};
@@ -362,30 +363,12 @@ impl JournalReader {
 
     /// Downloads the next objects concurrently, and adds their batches to the output.
     async fn read_next_objects(&mut self, scan: &mut Scan) -> Result<(), RemoteError> {
+        let bytes_max = DOWNLOAD_BYTES_MAX.min(self.bucket.config().memory_bytes / 8) as u64;
         if scan.indexed.is_empty() {
-            let count = CONCURRENT_INDEXES.min(scan.listed.len());
-            let numbers: Vec<u64> = scan.listed.drain(..count).collect();
-            let loads = numbers
-                .iter()
-                .map(|number| self.load_index(scan.id, *number));
-            let loaded = join_all(loads).await;
-
-            // A later reader can continue after the objects that were found without a gap.
-            let next_object = self.next_objects.entry(scan.id).or_default();
-            for (number, result) in numbers.into_iter().zip(&loaded) {
-                if number == *next_object && matches!(result, Ok(Some(_))) {
-                    *next_object = number.saturating_add(1);
-                }
-            }
-
-            // Skip the objects that were deleted since the listing, as they are once no manifest
-            // needs them.
-            scan.indexed
-                .extend(loaded.into_iter().filter_map(Result::transpose));
+            self.load_next_indexes(scan, bytes_max).await;
         }
 
         // Take objects until the sections that are wanted from them fill the memory for one round.
-        let bytes_max = DOWNLOAD_BYTES_MAX.min(self.bucket.config().memory_bytes / 8) as u64;
         let mut objects = Vec::new();
         let mut bytes = 0;
         while bytes <= bytes_max
@@ -428,6 +411,34 @@ impl JournalReader {
             }
         }
         Ok(())
+    }
+
+    /// Loads the indexes of as many objects as fit in about `bytes_max`. Each finished request is
+    /// replaced at once, so that a long journal is read at the bucket's mean latency and not at its
+    /// worst.
+    async fn load_next_indexes(&mut self, scan: &mut Scan, bytes_max: u64) {
+        let count = CONCURRENT_INDEXES.max((bytes_max / HEAD_BYTES) as usize);
+        let numbers = scan.listed.drain(..count.min(scan.listed.len()));
+        let id = scan.id;
+        let reader = &*self;
+        let loaded: BTreeMap<_, _> = stream::iter(numbers)
+            .map(|number| async move { (number, reader.load_index(id, number).await) })
+            .buffer_unordered(CONCURRENT_INDEXES)
+            .collect()
+            .await;
+
+        // A later reader can continue after the objects that were found without a gap.
+        let next_object = self.next_objects.entry(id).or_default();
+        for (number, result) in &loaded {
+            if *number == *next_object && matches!(result, Ok(Some(_))) {
+                *next_object = number.saturating_add(1);
+            }
+        }
+
+        // Skip the objects that were deleted since the listing, as they are once no manifest needs
+        // them.
+        scan.indexed
+            .extend(loaded.into_values().filter_map(Result::transpose));
     }
 
     /// Returns an object's index from the cache or the bucket, or `None` if the object does not

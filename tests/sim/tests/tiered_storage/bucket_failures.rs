@@ -299,6 +299,7 @@ fn emptied_bucket_raises_an_alarm_and_deletes_nothing() {
 fn clusters_with_different_ids_share_a_prefix() {
     let mut tiered = offloaded(false);
     let other = tiered.add_node(1);
+    tiered.allow_new_cluster(other);
     tiered.restart(other);
     let created = tiered.run(async move |client| {
         client

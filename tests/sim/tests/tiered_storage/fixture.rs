@@ -120,6 +120,12 @@ impl Tiered {
         self.wait_until_ready();
     }
 
+    /// Gives a node `--remote-new-cluster`, from its next startup on.
+    pub(crate) fn allow_new_cluster(&mut self, node: i32) {
+        let remote = self.config_mut(node).remote.as_mut().unwrap();
+        remote.allows_new_cluster = true;
+    }
+
     /// Moves the wall clocks of all nodes and clients forward.
     pub(crate) fn jump_clocks(&mut self, by_ms: i64) {
         self.sim.jump_wall_clock(by_ms);

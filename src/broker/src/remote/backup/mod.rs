@@ -62,9 +62,10 @@ const SETTLED_CHECKS: u32 = 5;
 const STARTUP_CHECKS_MAX: u32 = 60;
 /// The longest interval between two startup checks, and between two attempts to get a first backup.
 const STARTUP_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// The longest interval at which a starting node checks whether it has joined its cluster. It also
-/// replaces the task interval in the deferral of a cluster's first backup.
+/// The longest interval at which a starting node checks whether it has joined its cluster.
 const JOIN_CHECK_INTERVAL_MAX: Duration = Duration::from_millis(100);
+/// The longest interval in the deferral of a cluster's first backup.
+const FIRST_BACKUP_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
 /// Returns whether a leader in `leader_epoch` may write the partition's manifest.
 pub(crate) fn is_backed_up(broker: &BrokerShard, tp: TopicPartition, leader_epoch: i32) -> bool {
@@ -400,7 +401,7 @@ impl BackupTask {
         let interval = if self.latest.is_some() {
             self.interval
         } else {
-            self.interval.min(JOIN_CHECK_INTERVAL_MAX)
+            self.interval.min(FIRST_BACKUP_INTERVAL_MAX)
         };
         interval * (2 * earlier.count()).min(DEFERRAL_INTERVALS_MAX) as u32
     }

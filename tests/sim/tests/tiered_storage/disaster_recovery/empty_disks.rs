@@ -32,11 +32,6 @@ fn check_all_wait(tiered: &mut Tiered, phrase: &str) {
     }
 }
 
-fn allow_new_cluster(tiered: &mut Tiered, node: i32) {
-    let remote = tiered.config_mut(node).remote.as_mut().unwrap();
-    remote.allows_new_cluster = true;
-}
-
 #[test]
 fn nodes_wait_beside_their_backup_and_continue_after_a_restore() {
     for spec in specs() {
@@ -72,7 +67,7 @@ fn new_cluster_needs_the_flag_on_all_voters() {
             tiered.run_for(ms(3000));
             assert!(!tiered.node_ids().any(|node| tiered.is_ready(node)));
             tiered.stop(node);
-            allow_new_cluster(&mut tiered, node);
+            tiered.allow_new_cluster(node);
             tiered.start(node);
         }
         tiered.wait_until_ready();

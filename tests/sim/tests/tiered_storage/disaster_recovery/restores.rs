@@ -328,6 +328,7 @@ fn dry_run_and_rejected_restores_change_nothing() {
     populate(&mut tiered, &[BROKER]);
     let id = cluster_id(&tiered, BROKER);
     let other = tiered.add_node(1);
+    tiered.allow_new_cluster(other);
     tiered.start(other);
     tiered.wait_for_counter(other, tailwater_shards::Counter::RemoteMetadataBackups);
     tiered.node_ids().for_each(|node| tiered.stop(node));

@@ -35,6 +35,8 @@ fn contradictory_settings_and_mode_changes_are_rejected() {
 fn partitions_of_a_failed_broker_spread_over_all_others() {
     let (mut tiered, _) = cluster();
     tiered.create_topic("other", &[&[A], &[A]], &[DISKLESS]);
+    // The controller avoids a broker until its heartbeats report that it may write to the bucket.
+    tiered.run_for(ms(1_000));
     tiered.wipe(A);
     let mut leaders = [PARTITION, ("other", 0), ("other", 1)]
         .map(|(topic, index)| tiered.wait_for_leader(topic, index, &[A]));

@@ -24,6 +24,7 @@ fn start_with_default_intervals(spec: ClusterSpec) -> Tiered {
     tiered.bucket.inject(BucketFault::Slow(ms(50)));
     for node in tiered.node_ids() {
         let remote = tiered.config_mut(node).remote.as_mut().unwrap();
+        remote.memory_bytes = 128 << 20;
         remote.task_interval_ms = 30_000;
         remote.journal_interval_ms = 250;
         remote.backup_interval_ms = 300_000;
@@ -81,15 +82,17 @@ fn check_waits_for(tiered: &Tiered, node: i32, phrase: &str) {
     assert!(reason.contains(phrase), "node {node} reports {reason:?}");
 }
 
-#[test]
-fn rolling_restart_stalls_no_partition_and_all_return() {
+/// Restarts all nodes twice under load, which begins `warm_up` earlier. Checks that all partitions
+/// return and no record is lost, and returns the slowest delivery.
+fn restart_under_load(warm_up: Duration) -> Duration {
     let mut tiered = start_with_default_intervals(ClusterSpec::new(3));
     tiered.create_topic(LOCAL, &[&NODES], &[]);
     let is_stopped = Rc::new(Cell::new(false));
     let partitions = [(TOPIC, 0), (TOPIC, 1), (TOPIC, 2), (LOCAL, 0)];
     let producers =
         partitions.map(|partition| spawn_producer(&mut tiered, partition, Rc::clone(&is_stopped)));
-    tiered.run_for(ms(3000));
+    // Skip the checks of the invariants meanwhile, which read the whole bucket.
+    tiered.sim.run_for(warm_up);
 
     // In two rounds, each node stops the moment that the previous one is in sync. The controller is
     // among them.
@@ -107,10 +110,11 @@ fn rolling_restart_stalls_no_partition_and_all_return() {
     tiered.run_for(ms(3000));
     is_stopped.set(true);
 
+    let mut slowest = Duration::ZERO;
     for ((topic, index), producer) in partitions.into_iter().zip(&producers) {
         let deliveries = tiered.join(producer);
         println!("{topic}-{index}: slowest {:?}", deliveries.slowest);
-        assert!(deliveries.slowest < STALL_MAX);
+        slowest = slowest.max(deliveries.slowest);
         let records = tiered.consume(topic, index, Isolation::ReadCommitted);
         for (offset, value) in deliveries.acknowledged {
             let record = records.iter().find(|record| record.offset == offset);
@@ -119,6 +123,18 @@ fn rolling_restart_stalls_no_partition_and_all_return() {
     }
     assert_eq!(diskless_leaders(&tiered), NODES.map(Some));
     tiered.check_no_alarm();
+    slowest
+}
+
+#[test]
+fn rolling_restart_stalls_no_partition_and_all_return() {
+    assert!(restart_under_load(ms(3000)) < STALL_MAX);
+}
+
+#[test]
+#[ignore = "takes a minute"]
+fn rolling_restart_with_the_longest_journals() {
+    assert!(restart_under_load(ms(590_000)) < 3 * STALL_MAX);
 }
 
 #[test]
