@@ -78,7 +78,8 @@ pub(crate) enum Check {
     /// Check a consumer group's total lag, in records
     ///
     /// The lag covers the partitions in which the group has committed an offset. An offset beyond
-    /// the end of its partition is at least a WARNING, because it hides the lag.
+    /// the end of its partition is at least a WARNING, because it hides the lag. So are records
+    /// that were deleted before the group consumed them, which do not count as lag.
     Lag {
         /// Consumer group
         group: String,
@@ -132,6 +133,7 @@ pub(crate) enum Check {
     /// last minute, a detached bucket, a blocked balancer, fewer brokers than
     /// default.replication.factor, or fewer than three voters among three brokers. Also a failing
     /// link, a held mirror, or a promoted topic whose source has changed or was not reversed.
+    /// Also a clock that most nodes do not confirm.
     ///
     /// UNKNOWN: something could not be checked, for example because you lack the Describe and
     /// DescribeConfigs permissions on the cluster.
@@ -296,6 +298,15 @@ fn check_lag(group: &str, bounds: Thresholds, target: &Target) -> anyhow::Result
     let records = counted(lag, "record");
     let message = format!("group {group} has a lag of {records}");
     let mut findings = vec![Finding::new(bounds.exit_code(lag as f64), message)];
+
+    let skipped: i64 = lags.values().map(|lag| lag.skipped()).sum();
+    if skipped > 0 {
+        let message = format!(
+            "it skips {}, deleted before it got there: see `tailwater groups lag`",
+            counted(skipped, "record")
+        );
+        findings.push(Finding::new(WARNING, message));
+    }
 
     // After a log was truncated or replaced, a group can be ahead of it. The lag is then 0 however
     // many records the group has not read.

@@ -147,14 +147,20 @@ const LIST: [Column; 3] = [
 
 const GROUP: Column = Column("group", "group ID");
 
-const DESCRIBED: [Column; 9] = [
+pub(crate) const SKIPPED: Column = Column(
+    "skipped",
+    "number of offsets that were deleted before the group consumed them",
+);
+
+const DESCRIBED: [Column; 10] = [
     GROUP,
     Column("state", "group state: Stable, Empty, ..."),
     Column("topic", "topic name"),
     Column("partition", "partition number"),
     Column("committed_offset", "offset at which the group resumes"),
     Column("log_end_offset", "offset of the next record to be written"),
-    Column("lag", "log end offset minus committed offset"),
+    Column("lag", "number of offsets that remain to be consumed"),
+    SKIPPED,
     Column(
         "client",
         "client ID of the member that is assigned the partition",
@@ -179,16 +185,17 @@ const STATE: [Column; 4] = [
     Column("members", "member count"),
 ];
 
-const LAG: [Column; 6] = [
+const LAG: [Column; 7] = [
     Column("topic", "topic name"),
     Column("partition", "partition number"),
     Column("committed_offset", "offset at which the group resumes"),
     Column("log_end_offset", "offset of the next record to be written"),
-    Column("lag", "log end offset minus committed offset"),
+    Column("lag", "number of offsets that remain to be consumed"),
     Column(
         "lag_seconds",
         "age of the oldest unconsumed record, in seconds",
     ),
+    SKIPPED,
 ];
 
 const RESET: [Column; 4] = [
@@ -243,11 +250,11 @@ pub(crate) fn lag_seconds(
         .collect())
 }
 
-/// Returns the committed offsets of the partitions that have a lag.
+/// Returns the first unconsumed offset of each partition that has a lag.
 pub(crate) fn lagging(lag: &BTreeMap<TopicPartition, Lag>) -> Committed {
     let lagging = lag.iter().filter(|(_, lag)| lag.offsets() > 0);
     lagging
-        .map(|(partition, lag)| (partition.clone(), lag.committed))
+        .map(|(partition, lag)| (partition.clone(), lag.committed.max(lag.start)))
         .collect()
 }
 
@@ -358,6 +365,7 @@ fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<
             .map(|partition| ((*partition).clone(), NO_OFFSET)),
     );
 
+    let starts = offsets(client, &committed, OffsetQuery::Earliest)?;
     let mut rows = Vec::new();
     for (partition, end) in offsets(client, &partitions, OffsetQuery::HighWatermark)? {
         let committed = committed.get(&partition).copied();
@@ -369,6 +377,7 @@ fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<
         let lag = committed.map(|committed| Lag {
             committed,
             finished,
+            start: starts[&partition],
             end,
         });
         rows.push(vec![
@@ -378,7 +387,8 @@ fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<
             json!(partition.partition),
             json!(committed),
             json!(end),
-            json!(lag.map(|lag| lag.offsets())),
+            json!(lag.map(Lag::offsets)),
+            json!(lag.map(Lag::skipped)),
             json!(owner.map(|member| &member.client_id)),
             json!(owner.map(|member| member.host.trim_start_matches('/'))),
         ]);
@@ -491,6 +501,7 @@ impl ShowLag {
                 json!(lag.end),
                 json!(lag.offsets()),
                 json!(lag_seconds.get(topic_partition)),
+                json!(lag.skipped()),
             ];
             group.into_iter().chain(cells).collect()
         });

@@ -10,7 +10,7 @@ use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::notice;
 use tailwater_terminal::table::{Column, Row};
 
-pub(crate) const COLUMNS: [Column; 10] = [
+pub(crate) const COLUMNS: [Column; 11] = [
     Column("group", "group ID"),
     Column("state", "group state: Stable or Empty"),
     Column("topic", "topic name"),
@@ -29,6 +29,7 @@ pub(crate) const COLUMNS: [Column; 10] = [
         "pending_dead_letters",
         "records that are waiting to be written to the dead-letter topic",
     ),
+    crate::groups::SKIPPED,
     Column("error", "why the dead letters cannot be written"),
 ];
 
@@ -60,6 +61,7 @@ pub(crate) fn rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result
                 json!(status.in_flight),
                 json!(status.redeliveries),
                 json!(status.pending_dead_letters),
+                json!(status.skipped),
                 json!(status.dead_letter_error.as_deref()),
             ]);
         }

@@ -20,6 +20,7 @@ use kafka_protocol::messages::{
     ListGroupsRequest, OffsetCommitRequest, OffsetFetchRequest,
 };
 use tailwater_codec::consumer_protocol::{Assignment, ElementBudget};
+use tailwater_record::Lag;
 use tailwater_security::Operation;
 use tailwater_wire::holdings::{self, Holding};
 
@@ -108,29 +109,6 @@ pub struct Commit {
     pub leader_epoch: i32,
     /// The application's commit metadata.
     pub metadata: Option<Arc<str>>,
-}
-
-/// A group's committed offset in a partition, and the partition's end offset.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Lag {
-    /// The committed offset, or a share group's start offset.
-    pub committed: i64,
-    /// The number of offsets above a share group's start offset that need no further delivery. It
-    /// is 0 for other groups.
-    pub finished: i64,
-    /// The partition's high watermark, as in `kafka-consumer-groups`.
-    pub end: i64,
-}
-
-impl Lag {
-    /// Returns the lag in offsets, which approximates the number of unconsumed records.
-    #[must_use]
-    pub fn offsets(self) -> i64 {
-        self.end
-            .saturating_sub(self.committed)
-            .saturating_sub(self.finished)
-            .max(0)
-    }
 }
 
 /// A group's progress in one partition.
@@ -435,23 +413,24 @@ impl<R: Runtime> Client<R> {
     /// Fails if the request to the coordinator or to a partition leader fails.
     pub async fn lag(&mut self, group: &str) -> Result<BTreeMap<TopicPartition, Lag>, Error> {
         let progress = self.progress(group).await?;
-        let queries: Vec<_> = progress
-            .iter()
-            .map(|progress| {
-                OffsetLookup::new(
-                    Arc::clone(&progress.partition.topic),
-                    progress.partition.partition,
-                    OffsetQuery::HighWatermark,
-                )
-            })
-            .collect();
-        let ends = self.offsets_or_end(&queries).await?;
+        let lookups = |query| {
+            let partitions = progress.iter().map(|progress| &progress.partition);
+            Vec::from_iter(
+                partitions
+                    .map(|name| OffsetLookup::new(Arc::clone(&name.topic), name.partition, query)),
+            )
+        };
+        let start_lookups = lookups(OffsetQuery::Earliest);
+        let end_lookups = lookups(OffsetQuery::HighWatermark);
+        let starts = self.offsets_or_end(&start_lookups).await?;
+        let ends = self.offsets_or_end(&end_lookups).await?;
 
         let mut lags = BTreeMap::new();
-        for (progress, end) in progress.into_iter().zip(ends) {
+        for ((progress, start), end) in progress.into_iter().zip(starts).zip(ends) {
             let lag = Lag {
                 committed: progress.committed,
                 finished: progress.finished,
+                start,
                 end,
             };
             lags.insert(progress.partition, lag);

@@ -111,7 +111,7 @@ pub use consumer::{Consumer, Fetched, OffsetReset, Start};
 pub use decode::{DecodePermits, DecodeQueue, Undecodable};
 pub use error::{Error, ErrorResponse, code_name};
 pub use group_consumer::GroupConsumer;
-pub use groups::{Commit, Committed, Group, GroupMember, GroupType, Lag, Listed};
+pub use groups::{Commit, Committed, Group, GroupMember, GroupType, Listed};
 pub use health::Health;
 pub use kafka_protocol;
 /// A Kafka error code. New codes may be added, so a `match` needs a wildcard.
@@ -140,7 +140,7 @@ pub use share_groups::ShareOffsets;
 pub use shared_client::{SharedClient, SharedConsumer};
 pub use tailwater_codec::TopicPartition;
 pub use tailwater_codec::messages::ShareGap;
-pub use tailwater_record::{Codec, Compression};
+pub use tailwater_record::{Codec, Compression, Lag};
 pub use tailwater_security as security;
 pub use tailwater_wire::forwarding::AclHosts;
 pub use tailwater_wire::holdings::Holding;

@@ -19,8 +19,9 @@ const READ_TIME_MAX: Duration = Duration::from_secs(1);
 /// A [`BatchTime`]: last offset and timestamp.
 type EncodedBatchTime = Option<(i64, i64)>;
 
-/// A [`PartitionLag`] as `(records, is_caught_up, oldest)`, or `None` if the query has no result.
-pub(crate) type EncodedLag = Option<(u64, bool, EncodedBatchTime)>;
+/// A [`PartitionLag`] as `(records, skipped, is_caught_up, oldest)`, or `None` if the query has no
+/// result.
+pub(crate) type EncodedLag = Option<(u64, u64, bool, EncodedBatchTime)>;
 
 /// The arguments of [`Broker::partition_lags`].
 #[derive(Debug, Serialize, Deserialize)]
@@ -44,9 +45,10 @@ impl LagRequest {
 }
 
 pub(crate) fn decode_lag(lag: EncodedLag) -> Option<PartitionLag> {
-    let (records, is_caught_up, oldest) = lag?;
+    let (records, skipped, is_caught_up, oldest) = lag?;
     Some(PartitionLag {
         records,
+        skipped,
         is_caught_up,
         oldest: decode_time(oldest),
     })
@@ -89,6 +91,13 @@ pub(crate) async fn handle(
     let read_time_max = Duration::from_millis(request.read_time_max_ms).min(READ_TIME_MAX);
     let lags = broker.partition_lags(queries, read_time_max).await;
 
-    let encode = |lag: PartitionLag| (lag.records, lag.is_caught_up, encode_time(lag.oldest));
+    let encode = |lag: PartitionLag| {
+        (
+            lag.records,
+            lag.skipped,
+            lag.is_caught_up,
+            encode_time(lag.oldest),
+        )
+    };
     Ok(lags.into_iter().map(|lag| lag.map(encode)).collect())
 }

@@ -327,18 +327,24 @@ fn tiered_storage(totals: &BrokerTotals) -> [MetricFamily; 8] {
     ]
 }
 
-fn consumer_lag(lag: &ConsumerLag) -> [MetricFamily; 3] {
+fn consumer_lag(lag: &ConsumerLag) -> [MetricFamily; 4] {
     let labels = |lag: &GroupLag| [lag.group.to_string(), lag.topic.to_string()];
     let groups = || lag.groups.iter();
     let records = groups().filter_map(|lag| Some((labels(lag), lag.records?)));
     let seconds = groups().filter_map(|lag| Some((labels(lag), lag.age?.as_secs_f64())));
+    let skipped = groups().map(|lag| (labels(lag), lag.skipped));
 
     [
         MetricFamily::gauge(
             "tailwater_consumer_lag_records",
-            "High watermark minus committed offset, summed over the partitions.",
+            "Offsets that remain to be consumed, summed over the partitions.",
         )
         .samples(["group", "topic"], records),
+        MetricFamily::gauge(
+            "tailwater_consumer_skipped_records",
+            "Offsets beyond the committed ones that were deleted before the group consumed them.",
+        )
+        .samples(["group", "topic"], skipped),
         MetricFamily::gauge(
             "tailwater_consumer_lag_seconds",
             "Age of the oldest batch beyond the committed offsets, or 0 if there is none.",

@@ -25,6 +25,7 @@ mod error;
 mod goldens;
 mod header;
 mod headers;
+mod lag;
 mod marker;
 #[cfg(test)]
 mod owned_record;
@@ -53,6 +54,7 @@ pub use header::{
     set_leader_epoch, set_max_timestamp_and_attributes,
 };
 pub use headers::{Header, Headers};
+pub use lag::Lag;
 pub use marker::{EndTxnMarker, TxnMarker};
 pub use record::{Record, RecordIter};
 pub use retain::{BatchFilter, FilteredBatch, emptied};

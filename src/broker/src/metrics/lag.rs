@@ -15,6 +15,7 @@ use std::time::Duration;
 use futures_util::stream::{self, StreamExt};
 use tailwater_group::{OffsetsCursor, TopicOffsets};
 use tailwater_partition::{BatchTime, Isolation, OffsetSpec};
+use tailwater_record::Lag;
 use tailwater_shards::{Instant, ShardId, now, timeout};
 use tailwater_storage::TopicPartition;
 
@@ -60,8 +61,10 @@ pub struct LagQuery {
 /// The lag of a consumer in one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PartitionLag {
-    /// The high watermark minus the committed offset, or 0 if that is negative.
+    /// The number of offsets that remain to be read, up to the high watermark.
     pub records: u64,
+    /// The number of offsets that were deleted before the consumer read them.
+    pub skipped: u64,
     /// Whether the consumer has read all records. Transaction markers and deleted records may
     /// remain.
     pub is_caught_up: bool,
@@ -221,8 +224,10 @@ async fn partition_lag(
     );
     let end = latest.await.ok()?.offset;
     let unread = query.offset.max(partition.log_start())..end;
+    let counts = Lag::new(query.offset, partition.log_start()..end);
     let mut lag = PartitionLag {
-        records: u64::try_from(end.saturating_sub(query.offset)).unwrap_or(0),
+        records: counts.offsets().unsigned_abs(),
+        skipped: counts.skipped().unsigned_abs(),
         is_caught_up: unread.is_empty(),
         oldest: (query.oldest).filter(|batch| unread.contains(&batch.last_offset)),
     };

@@ -15,6 +15,7 @@ use futures_util::{StreamExt as _, stream};
 use tailwater_codec::messages::{SharePartitionOffsets, SharePartitionStatus};
 use tailwater_group::{ShareOffset, TopicIdPartition};
 use tailwater_metadata::{OFFSETS_TOPIC, SHARE_FEATURE};
+use tailwater_record::Lag;
 use tailwater_shards::{ShardId, now, timeout, yield_now};
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
@@ -94,26 +95,28 @@ impl Broker {
                 .and_then(Result::ok);
             tailwater_shards::yield_if_due().await;
 
-            // The lag counts the records that are neither finished nor deleted.
             let lag = match &leader {
-                Some(leader) if stored.start_offset >= 0 => {
-                    let consumed_end = leader.log_start.max(stored.start_offset + stored.finished);
-                    leader.high_watermark.saturating_sub(consumed_end).max(0)
-                }
-                _ => -1,
+                Some(leader) if stored.start_offset >= 0 => Some(Lag {
+                    committed: stored.start_offset,
+                    finished: stored.finished,
+                    start: leader.log_start,
+                    end: leader.high_watermark,
+                }),
+                _ => None,
             };
 
             SharePartitionOffsets {
                 partition_index: index,
                 start_offset: stored.start_offset,
                 leader_epoch: stored.leader_epoch,
-                lag,
+                lag: lag.map_or(-1, Lag::offsets),
                 status: leader.map(|leader| SharePartitionStatus {
                     finished: stored.finished,
                     in_flight: leader.in_flight,
                     redeliveries: stored.redeliveries,
                     pending_dead_letters: stored.dead_letters,
                     dead_letter_error: leader.dead_letter_error,
+                    skipped: lag.map_or(0, Lag::skipped),
                 }),
                 ..Default::default()
             }

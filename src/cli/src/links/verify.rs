@@ -285,7 +285,7 @@ fn compare_partition(
     Ok(PartitionComparison {
         compared: mirrored.start..compared_end,
         equal_batches,
-        lag: (source_log.end - compared_end).max(0),
+        lag: tailwater_client::Lag::new(compared_end, source_log.start..source_log.end).offsets(),
         outcome,
     })
 }

@@ -167,7 +167,7 @@ const CLIENTS: [Column; 6] = [
     Column("requests_per_s", "requests in the last second"),
 ];
 
-const GROUPS: [Column; 5] = [
+const GROUPS: [Column; 6] = [
     Column("group", "group ID"),
     Column("state", "group state: Stable, Empty, ..."),
     Column("lag", "total lag, in offsets"),
@@ -177,6 +177,7 @@ const GROUPS: [Column; 5] = [
          group consumes",
     ),
     Column("partitions", "number of partitions with committed offsets"),
+    groups::SKIPPED,
 ];
 
 pub(super) type Rows = Vec<Vec<Value>>;
@@ -465,6 +466,7 @@ impl Source {
                 json!(lag.values().map(|lag| lag.offsets()).sum::<i64>()),
                 json!(oldest_age_s),
                 json!(lag.len()),
+                json!(lag.values().map(|lag| lag.skipped()).sum::<i64>()),
             ]);
         }
 

@@ -285,13 +285,14 @@ crate::flexible_structs! {
     /// Tailwater's addition to a partition's progress. `finished` counts the finished offsets above
     /// the start offset, and `in_flight` the records that members hold. `redeliveries` counts all
     /// repeated deliveries, and `pending_dead_letters` the records that have yet to be written to
-    /// the dead-letter topic.
+    /// the dead-letter topic. `skipped` counts the unfinished offsets that have been deleted.
     pub struct SharePartitionStatus {
         finished: i64,
         in_flight: i64,
         redeliveries: i64,
         pending_dead_letters: i64,
         dead_letter_error: Option<Text>,
+        skipped: i64,
     }
 
     /// The request of AlterShareGroupOffsets.

@@ -43,6 +43,9 @@ pub struct GroupLag {
     pub topic: Arc<str>,
     /// The sum of the partitions' lags in offsets; `None` if any is unknown.
     pub records: Option<u64>,
+    /// The number of offsets that were deleted before the group read them, in the partitions whose
+    /// lag is known.
+    pub skipped: u64,
     /// The age of the oldest unread batch; `None` if the age is unknown for any partition.
     pub age: Option<Duration>,
 }
@@ -54,6 +57,7 @@ impl GroupLag {
             group,
             topic,
             records: Some(0),
+            skipped: 0,
             age: Some(Duration::ZERO),
         }
     }
@@ -67,6 +71,7 @@ impl GroupLag {
             return;
         };
         self.records = self.records.map(|sum| sum.saturating_add(lag.records));
+        self.skipped = self.skipped.saturating_add(lag.skipped);
 
         // The age is that of the oldest unread batch, or zero if nothing is unread. It is unknown
         // if the batch was not read in time or has no timestamp.
@@ -275,6 +280,7 @@ mod tests {
         };
         Some(PartitionLag {
             records,
+            skipped: 0,
             is_caught_up: records == 0,
             oldest: timestamp_ms.map(batch),
         })

@@ -223,6 +223,7 @@ impl GroupSelection {
                 .records
                 .zip(lag.records)
                 .map(|(sum, records)| sum.saturating_add(records));
+            other.skipped = other.skipped.saturating_add(lag.skipped);
             other.age = other.age.zip(lag.age).map(|(oldest, age)| oldest.max(age));
         }
 
@@ -273,6 +274,7 @@ mod tests {
             group: group.into(),
             topic: "t".into(),
             records,
+            skipped: 0,
             age: records.map(Duration::from_secs),
         }
     }

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use tailwater_record::Lag;
 
 use crate::{
     CdcSpec, IndexSpec, JobConnector, PipelineOutput, PipelineSource, PipelineSpec, SinkSpec,
@@ -472,6 +473,9 @@ pub struct PartitionProgress {
     pub partition: i32,
     /// The first offset that is not committed to the output.
     pub committed_offset: i64,
+    /// The partition's log start offset.
+    #[serde(default)]
+    pub start_offset: i64,
     /// The partition's last stable offset.
     pub end_offset: i64,
 }
@@ -486,10 +490,10 @@ impl PartitionProgress {
         }
     }
 
-    /// Returns the number of offsets that are not committed yet.
+    /// Returns the number of offsets that are in the log and not committed yet.
     #[must_use]
     pub fn lag(&self) -> i64 {
-        self.end_offset.saturating_sub(self.committed_offset).max(0)
+        Lag::new(self.committed_offset, self.start_offset..self.end_offset).offsets()
     }
 }
 

@@ -75,6 +75,7 @@ pub(crate) fn set_end_offsets(
             topic_id: topic_id.clone(),
             partition,
             committed_offset: committed.get(&partition).copied().unwrap_or(0),
+            start_offset: available.start,
             end_offset: available.end,
         });
     }

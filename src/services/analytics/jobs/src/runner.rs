@@ -591,6 +591,7 @@ mod tests {
             topic_id: None,
             partition,
             committed_offset: 0,
+            start_offset: 0,
             end_offset: (partition == 4999).into(),
         };
         let mut status = JobStatus {

@@ -1,20 +1,21 @@
 //! The console's pages for groups. [`list`] shows all groups with their lag, and [`detail`] shows
 //! one group's members, offsets and lag charts.
 //!
-//! Lag is the high watermark minus the committed offset. A share group (KIP-932) has no committed
-//! offsets, so [`share_positions`] computes an equivalent.
+//! [`Lag`] is computed from the committed offset. A share group (KIP-932) has no committed offsets,
+//! so [`share_positions`] computes an equivalent.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use maud::{Html, html};
 use tailwater_client::{
-    Cluster, Committed, Group, Listed, OffsetQuery, ShareOffsets, TopicPartition,
+    Cluster, Committed, Group, Lag, Listed, OffsetQuery, ShareOffsets, TopicPartition,
 };
 
 use crate::context::Context;
 use crate::error::Result;
-use crate::kafka::{self, ByPartition, Kafka};
+use crate::kafka::{self, Kafka};
 use crate::location::Location;
 use crate::view::chart::{Chart, LINES_MAX, Period};
 use crate::view::layout::Page;
@@ -35,35 +36,45 @@ fn state_cell(state: &str) -> Cell {
     Cell::badge(state, tone)
 }
 
-/// Returns the end offsets of the `partitions` that are online. The result is empty if a leader
-/// does not respond.
-async fn end_offsets(
+/// The offsets from the log start to the high watermark, by partition.
+type Bounds = BTreeMap<TopicPartition, Range<i64>>;
+
+/// Returns the bounds of the `partitions` that are online. The result is empty if a leader does not
+/// respond.
+async fn load_bounds(
     client: &mut Kafka,
     cluster: &Cluster,
     partitions: BTreeSet<TopicPartition>,
-) -> ByPartition {
+) -> Bounds {
     let mut online = kafka::all_online(cluster);
     online.retain(|partition| partitions.contains(partition));
-    kafka::offsets(client, &online, OffsetQuery::HighWatermark)
-        .await
-        .unwrap_or_default()
+    let Ok(starts) = kafka::offsets(client, &online, OffsetQuery::Earliest).await else {
+        return Bounds::new();
+    };
+    let ends = kafka::offsets(client, &online, OffsetQuery::HighWatermark).await;
+
+    // Both maps have the same keys, unless the second is empty.
+    let pairs = starts.into_values().zip(ends.unwrap_or_default());
+    pairs
+        .map(|(start, (partition, end))| (partition, start..end))
+        .collect()
 }
 
-/// Returns a partition's lag in records, or `None` if its committed or end offset is unknown.
-fn lag(committed: &Committed, ends: &ByPartition, partition: &TopicPartition) -> Option<i64> {
-    let end = ends.get(partition)?;
-    let committed = committed.get(partition)?;
-    Some(end.saturating_sub(*committed).max(0))
+/// Returns a partition's lag, or `None` if its committed offset or its bounds are unknown.
+fn lag(committed: &Committed, bounds: &Bounds, partition: &TopicPartition) -> Option<Lag> {
+    let log = bounds.get(partition)?.clone();
+    Some(Lag::new(*committed.get(partition)?, log))
 }
 
-/// Returns the total lag, or `None` if any partition's lag is unknown.
-fn total_lag<'a>(
+/// Sums `count` over the lags of `partitions`. Returns `None` if any lag is unknown.
+fn total<'a>(
+    count: fn(Lag) -> i64,
     committed: &Committed,
-    ends: &ByPartition,
+    bounds: &Bounds,
     mut partitions: impl Iterator<Item = &'a TopicPartition>,
 ) -> Option<i64> {
     partitions.try_fold(0_i64, |sum, partition| {
-        Some(sum.saturating_add(lag(committed, ends, partition)?))
+        Some(sum.saturating_add(count(lag(committed, bounds, partition)?)))
     })
 }
 
@@ -77,7 +88,7 @@ fn topics_of<'a>(partitions: impl Iterator<Item = &'a TopicPartition>) -> BTreeS
 pub(super) struct GroupLags {
     groups: Vec<Listed>,
     committed: BTreeMap<String, Committed>,
-    ends: ByPartition,
+    bounds: Bounds,
 }
 
 /// Returns the equivalent of committed offsets for a share group, so that its lag can be computed
@@ -127,11 +138,11 @@ impl GroupLags {
             .flat_map(BTreeMap::keys)
             .cloned()
             .collect();
-        let ends = end_offsets(client, &cluster, partitions).await;
+        let bounds = load_bounds(client, &cluster, partitions).await;
         Ok(Self {
             groups,
             committed,
-            ends,
+            bounds,
         })
     }
 
@@ -151,14 +162,15 @@ impl GroupLags {
                 Cell::link(&listed.group, &Location::group(&listed.group)),
                 state_cell(&listed.state),
                 Cell::count(partitions().count()),
-                Cell::integer(total_lag(committed, &self.ends, partitions())),
+                Cell::integer(total(Lag::offsets, committed, &self.bounds, partitions())),
+                Cell::integer(total(Lag::skipped, committed, &self.bounds, partitions())),
             ])
         });
 
         let if_empty = "No group that you may see has committed offsets in this topic.";
         Table {
             id: "groups",
-            columns: &["Group", "State", "Partitions", "Lag"],
+            columns: &["Group", "State", "Partitions", "Lag", "Skipped"],
             order: "-Lag",
             if_empty,
         }
@@ -173,6 +185,7 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
     let rows = lags.groups.iter().map(|listed| {
         let committed = lags.committed.get(&listed.group);
         let topics = topics_of(committed.into_iter().flat_map(BTreeMap::keys));
+        let sum = |count: fn(Lag) -> i64| total(count, committed?, &lags.bounds, committed?.keys());
         let links = html! {
             @for (index, topic) in topics.iter().take(TOPICS_SHOWN_MAX).enumerate() {
                 @if index > 0 { ", " }
@@ -188,13 +201,20 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
             Cell::text(&listed.kind),
             Cell::custom(&format::list(&topics), links),
             Cell::integer(committed.and_then(|committed| i64::try_from(committed.len()).ok())),
-            Cell::integer(
-                committed.and_then(|committed| total_lag(committed, &lags.ends, committed.keys())),
-            ),
+            Cell::integer(sum(Lag::offsets)),
+            Cell::integer(sum(Lag::skipped)),
         ]
     });
 
-    let columns = &["Group", "State", "Protocol", "Topics", "Partitions", "Lag"];
+    let columns = &[
+        "Group",
+        "State",
+        "Protocol",
+        "Topics",
+        "Partitions",
+        "Lag",
+        "Skipped",
+    ];
     let if_empty = "There are no consumer groups that you may see. A group appears when its first \
                     consumer joins.";
     let table = Table {
@@ -223,12 +243,16 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let assigned = group.members.iter().flat_map(|member| &member.assigned);
     let partitions: BTreeSet<TopicPartition> = committed.keys().chain(assigned).cloned().collect();
     let cluster = cx.client.describe(None).await?;
-    let ends = end_offsets(&mut cx.client, &cluster, partitions.clone()).await;
+    let bounds = load_bounds(&mut cx.client, &cluster, partitions.clone()).await;
+    let sum = |count: fn(Lag) -> i64| {
+        let sum = total(count, &committed, &bounds, committed.keys());
+        sum.map_or_else(|| format::UNKNOWN.to_owned(), format::integer)
+    };
 
     let offsets = if group.is_share_group() {
         share_offsets(cx.client.share_offsets(&name).await?, &cx.location)
     } else {
-        committed_offsets(&group, &partitions, &committed, &ends, &cx.location)
+        committed_offsets(&group, &partitions, &committed, &bounds, &cx.location)
     };
     let period = Period::of(&cx.location);
     let topics = topics_of(committed.keys());
@@ -238,9 +262,10 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
             ("State", group.state.clone()),
             ("Members", format::count(group.members.len())),
             ("Assignor", if group.assignor.is_empty() { format::UNKNOWN.to_owned() } else { group.assignor.clone() }),
-            ("Total lag", total_lag(&committed, &ends, committed.keys()).map_or_else(|| format::UNKNOWN.to_owned(), format::integer)),
+            ("Total lag", sum(Lag::offsets)),
+            ("Skipped (deleted unread)", sum(Lag::skipped)),
         ]))
-        @if !committed.is_empty() { (lag_charts(cx, &name, &committed, &ends, period)) }
+        @if !committed.is_empty() { (lag_charts(cx, &name, &committed, &bounds, period)) }
         (card("Offsets", "", &offsets))
         (card("Members", "", &members(&group, &cx.location)))
         (reset_dialog(cx, &name, &topics))
@@ -257,7 +282,7 @@ fn committed_offsets(
     group: &Group,
     partitions: &BTreeSet<TopicPartition>,
     committed: &Committed,
-    ends: &ByPartition,
+    bounds: &Bounds,
     location: &Location,
 ) -> Html {
     let mut client_ids = BTreeMap::new();
@@ -273,17 +298,19 @@ fn committed_offsets(
             partition: index,
         } = partition;
         let offset = committed.get(partition).copied();
+        let lag = lag(committed, bounds, partition);
         let unread = Location::messages(topic)
             .with("partition", index)
             .with("from", "offset")
-            .with("at", offset.unwrap_or(0));
+            .with("at", lag.map_or(0, |lag| lag.committed.max(lag.start)));
         vec![
             Cell::link(topic, &Location::topic(topic)),
             Cell::id((*index).into(), None),
             Cell::text(client_ids.get(partition).copied().unwrap_or_default()),
             Cell::integer(offset),
-            Cell::integer(ends.get(partition).copied()),
-            Cell::integer(lag(committed, ends, partition)),
+            Cell::integer(bounds.get(partition).map(|log| log.end)),
+            Cell::integer(lag.map(Lag::offsets)),
+            Cell::integer(lag.map(Lag::skipped)),
             Cell::actions(html! { a href=(unread) { "Unread messages" } }),
         ]
     });
@@ -297,6 +324,7 @@ fn committed_offsets(
             "Committed offset",
             "End offset",
             "Lag",
+            "Skipped",
             "",
         ],
         order: "Topic",
@@ -312,7 +340,7 @@ fn lag_charts(
     cx: &Context,
     group: &str,
     committed: &Committed,
-    ends: &ByPartition,
+    bounds: &Bounds,
     period: Period,
 ) -> Html {
     let history = &cx.console.history;
@@ -320,7 +348,7 @@ fn lag_charts(
     // Record the partitions with the most lag.
     let mut lags: Vec<_> = committed
         .keys()
-        .filter_map(|partition| Some((partition, lag(committed, ends, partition)?)))
+        .filter_map(|partition| Some((partition, lag(committed, bounds, partition)?.offsets())))
         .collect();
     lags.sort_by_key(|(_, lag)| std::cmp::Reverse(*lag));
     let key = |name: &TopicPartition| (group.to_owned(), name.topic.to_string(), name.partition);
@@ -429,6 +457,7 @@ fn share_offsets(offsets: ShareOffsets, location: &Location) -> Html {
             Cell::id(index.into(), None),
             known(share.start_offset),
             known(share.lag),
+            Cell::integer(status.map(|status| status.skipped)),
             Cell::integer(status.map(|status| status.in_flight)),
             Cell::integer(status.map(|status| status.redeliveries)),
             Cell::integer(status.map(|status| status.pending_dead_letters)),
@@ -445,6 +474,7 @@ fn share_offsets(offsets: ShareOffsets, location: &Location) -> Html {
         "Partition",
         "Start offset",
         "Lag",
+        "Skipped",
         "In flight",
         "Redeliveries",
         "Pending dead letters",

@@ -59,6 +59,7 @@ pub(super) struct InputTopic {
 /// A partition's end offsets as of the last refresh, and whether polls leave it out.
 #[derive(Default)]
 struct PartitionState {
+    log_start_offset: i64,
     last_stable_offset: i64,
     high_watermark: i64,
     is_paused: bool,
@@ -141,6 +142,7 @@ impl Inputs {
                     .partitions
                     .entry(InputPartition::new(name, partition))
                     .or_default();
+                state.log_start_offset = stable.start;
                 state.last_stable_offset = stable.end;
                 state.high_watermark = high_watermark;
             }
@@ -271,6 +273,7 @@ impl Inputs {
                 topic_id: names_topics.then(|| cursor.topic_id().to_string()),
                 partition: *partition,
                 committed_offset: position,
+                start_offset: state.log_start_offset,
                 end_offset: state.last_stable_offset.max(position),
             });
         }

@@ -47,6 +47,8 @@ pub struct GroupDescription {
     pub offsets: Vec<PartitionLag>,
     /// The sum over all partitions.
     pub lag: i64,
+    /// The sum of the partitions' `skipped`.
+    pub skipped: i64,
 }
 
 /// A member of a group.
@@ -82,8 +84,10 @@ pub struct PartitionLag {
     pub offset: i64,
     /// The partition's end.
     pub end_offset: i64,
-    /// The distance from the committed offset to the end.
+    /// The number of offsets that remain to be consumed.
     pub lag: i64,
+    /// The number of offsets that were deleted before the group consumed them.
+    pub skipped: i64,
 }
 
 /// An offset to commit.
@@ -125,6 +129,10 @@ pub async fn describe(caller: &Caller, group: &str) -> Result<GroupDescription, 
         .values()
         .map(|lag| lag.offsets())
         .fold(0, i64::saturating_add);
+    let total_skipped = lags
+        .values()
+        .map(|lag| lag.skipped())
+        .fold(0, i64::saturating_add);
     let offsets = lags
         .iter()
         .map(|(TopicPartition { topic, partition }, lag)| PartitionLag {
@@ -133,6 +141,7 @@ pub async fn describe(caller: &Caller, group: &str) -> Result<GroupDescription, 
             offset: lag.committed,
             end_offset: lag.end,
             lag: lag.offsets(),
+            skipped: lag.skipped(),
         });
 
     let members = found.members.into_iter().map(|member| {
@@ -156,6 +165,7 @@ pub async fn describe(caller: &Caller, group: &str) -> Result<GroupDescription, 
         members: members.collect(),
         offsets: offsets.collect(),
         lag: total_lag,
+        skipped: total_skipped,
     })
 }
 

@@ -103,6 +103,7 @@ impl Group {
             offset: Long(committed.offset),
             end_offset: Long(committed.end_offset),
             lag: Long(committed.lag),
+            skipped: Long(committed.skipped),
         });
         Ok(Some(offsets.collect()))
     }
@@ -133,4 +134,6 @@ struct CommittedOffset {
     offset: Long,
     end_offset: Long,
     lag: Long,
+    /// The number of offsets that were deleted before the group consumed them.
+    skipped: Long,
 }
