@@ -115,7 +115,7 @@ pub(crate) struct Configure {
     cluster_args: ClusterArgs,
 }
 
-const COLUMNS: [Column; 12] = [
+const COLUMNS: [Column; 14] = [
     Column("site", "site name"),
     Column(
         "state",
@@ -137,12 +137,20 @@ const COLUMNS: [Column; 12] = [
         "resets",
         "number of times that a log was found to be replaced or rolled back",
     ),
+    Column(
+        "rejected",
+        "records that were left out because the upstream topic does not accept them",
+    ),
+    Column(
+        "retimed",
+        "records whose timestamps were replaced with this cluster's time",
+    ),
     Column("labels", "labels for --selector"),
     Column("user", "the site's user in this cluster"),
     Column("messages", "current problems and recent incidents"),
 ];
 /// The number of leading columns that the table format shows. The other formats show all columns.
-const TABLE_COLUMNS: usize = 10;
+const TABLE_COLUMNS: usize = 12;
 
 const EXPORT_COLUMNS: [Column; 3] = [
     Column("site", "site name"),
@@ -165,6 +173,8 @@ fn row(site: &Site) -> Vec<Value> {
         json!(status.and_then(|status| status.lag)),
         json!(site.incidents().map(|incidents| incidents.lost)),
         json!(site.incidents().map(|incidents| incidents.resets)),
+        json!(site.incidents().map(|incidents| incidents.rejected)),
+        json!(site.incidents().map(|incidents| incidents.retimed)),
         json!(format_labels(&site.labels)),
         json!(site.user),
         json!(site.messages()),

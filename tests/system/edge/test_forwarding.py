@@ -11,6 +11,8 @@ from system.harness.web import authority, local_url, request
 
 slow = pytest.mark.slow
 
+DAY_MS = 86_400_000
+
 
 def test_forwards_committed_records_unchanged_and_compressed(hub, new_site):
     site = new_site(hub, site_file(topics={"a": {"partitions": 2}})).start().expect()
@@ -32,6 +34,69 @@ def test_forwards_committed_records_unchanged_and_compressed(hub, new_site):
     site.wait("the records are counted", lambda: site.metric("forwarded_records_total") == 3)
     site.expect(lag=0, lost=0, resets=0)
     assert 0 < site.metric("sent_bytes_total") < 50_000
+
+
+@pytest.mark.parametrize("delivery", ["exactly-once", "at-least-once"])
+def test_replaces_timestamps_that_the_upstream_topic_would_reject_or_expire(hub, new_site, delivery):
+    topics = {"a": {"configs": {"message.timestamp.after.max.ms": str(365 * DAY_MS)}}}
+    site = new_site(hub, site_file({"forward": {"a": {"delivery": delivery}}}, topics=topics)).start().expect()
+    began = int(time.time() * 1000)
+    timestamps = [began + 30 * DAY_MS, began - DAY_MS, began - 30 * DAY_MS, began - 2 * DAY_MS]
+    for number, timestamp in enumerate(timestamps):
+        if number == 3:
+            site.forwarded("2")
+            hub.command("configs", "set", f"message.timestamp.before.max.ms={DAY_MS}", "--topic", site.upstream())
+        site.produce("a", [str(number)], timestamp=timestamp)
+    assert site.forwarded("3") == numbers(4)
+
+    messages = hub.consume(site.upstream())
+    assert messages.pop(1).timestamp()[1] == timestamps.pop(1)
+    assert [int(dict(message.headers())["tailwater.timestamp"]) for message in messages] == timestamps
+    assert all(began - 60_000 <= message.timestamp()[1] <= time.time() * 1000 for message in messages)
+    site.expect(lag=0, retimed=3, rejected=0)
+    assert site.metric("retimed_records") == 3
+
+
+def test_skips_and_reports_records_that_are_too_large(hub, new_site):
+    site = new_site(hub, site_file(topics={"a": {"partitions": 2}})).start().expect()
+    hub.command("configs", "set", "max.message.bytes=2000", "--topic", site.upstream())
+    small, compressible = [os.urandom(300).hex() for _ in range(20)], "x" * 5000
+    with hub.node.paused():
+        site.produce("a", [*small, os.urandom(5000).hex(), compressible, "end"])
+        site.produce("a", [os.urandom(5000).hex(), "end"], partition=1)
+    assert site.forwarded("end") == [*small, compressible, "end"]
+    assert site.forwarded("end", partition=1) == ["end"]
+    site.expect(lag=0, rejected=2, says="a-0: offset 20 was not forwarded")
+    assert site.metric("rejected_records") == 2
+
+    site.restart()
+    site.produce("a", ["later"])
+    site.forwarded("later")
+    site.expect(lag=0, rejected=2, resets=0, says="MESSAGE_TOO_LARGE")
+
+
+def test_skips_records_without_a_key_only_while_the_upstream_topic_is_compacted(hub, site):
+    hub.command("configs", "set", "cleanup.policy=compact", "--topic", site.upstream())
+    site.produce("a", numbers(1000))
+    site.produce("a", [("key", "keyed")])
+    assert site.forwarded("keyed") == ["keyed"]
+    site.expect(lag=0, rejected=1000, says="requires a key")
+
+    hub.command("configs", "set", "cleanup.policy=delete", "--topic", site.upstream())
+    site.produce("a", ["plain"])
+    assert site.forwarded("plain") == ["keyed", "plain"]
+
+
+def test_finds_the_record_that_fails_schema_validation(hub, site):
+    """The site cannot predict this rejection. A null value needs no schema."""
+    hub.command("configs", "set", "confluent.value.schema.validation=true", "--topic", site.upstream())
+    producer = site.producer({"linger.ms": 1000})
+    for number in range(40):
+        producer.produce("a", "no schema ID" if number in (13, 14, 39) else None, str(number))
+    producer.flush()
+    site.expect(lag=0, rejected=3, says="offset 39 was not forwarded")
+    keys = [int(message.key()) for message in hub.consume(site.upstream())]
+    assert keys == [number for number in range(39) if number not in (13, 14)]
 
 
 def test_record_that_returns_to_its_site_is_not_forwarded_again(hub, site):
@@ -156,8 +221,8 @@ def test_clone_pauses_forwarding_until_it_stops(hub, new_site, site):
 
 
 @slow
-def test_rejected_record_stops_only_its_topic(hub, new_site):
-    site = new_site(hub, site_file({"forward": {"a": {}, "b": {}}})).start().expect()
+def test_rejected_record_that_waits_stops_only_its_topic(hub, new_site):
+    site = new_site(hub, site_file({"forward": {"a": {"rejected": "wait"}, "b": {}}})).start().expect()
     hub.command("configs", "set", "max.message.bytes=2000", "--topic", site.upstream())
     site.produce("a", [large := os.urandom(5000).hex(), "next"])
     site.expect("failing", says="MESSAGE_TOO_LARGE")

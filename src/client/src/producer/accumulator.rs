@@ -22,15 +22,15 @@ use std::time::Duration;
 use tailwater_record::Workspace;
 
 use super::queue::{Batch, Encoder, NextBatch, PartitionQueue};
-use super::request::Batches;
+use super::request::{Accepted, Batches};
 use super::{ProducerConfig, ProducerId};
 use crate::{Error, Record, TopicPartition, partition_of_key};
 
-/// The outcome of a batch: its base offset, which is -1 if unknown, or an error.
+/// The outcome of a batch.
 pub(super) struct Completion<W> {
     pub(super) partition: TopicPartition,
     pub(super) waiters: Vec<W>,
-    pub(super) result: Result<i64, Error>,
+    pub(super) result: Result<Accepted, Error>,
 }
 
 /// The partitioning state of one topic.
@@ -346,7 +346,7 @@ impl<W> Accumulator<W> {
     pub(super) fn handle_response(
         &mut self,
         partition: &TopicPartition,
-        result: Result<i64, Error>,
+        result: Result<Accepted, Error>,
     ) {
         let queue = self.queue(partition);
 
@@ -356,9 +356,9 @@ impl<W> Accumulator<W> {
         }
 
         match result {
-            Ok(base_offset) => {
+            Ok(accepted) => {
                 let batch = queue.acknowledge();
-                self.complete(partition, batch, Ok(base_offset));
+                self.complete(partition, batch, Ok(accepted));
             }
             Err(error) => self.handle_error(partition, &error),
         }
@@ -467,7 +467,7 @@ impl<W> Accumulator<W> {
         &mut self,
         partition: &TopicPartition,
         batch: Batch<W>,
-        result: Result<i64, Error>,
+        result: Result<Accepted, Error>,
     ) {
         self.completions.push(Completion {
             partition: partition.clone(),

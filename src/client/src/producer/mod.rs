@@ -76,6 +76,8 @@ pub struct Delivered {
     pub base_offset: i64,
     /// The number of records in the batch.
     pub records: u32,
+    /// The broker's time in Unix milliseconds, if the topic has `LogAppendTime`.
+    pub append_time_ms: Option<i64>,
 }
 
 /// A producer ID with its epoch.
@@ -179,10 +181,12 @@ impl<R: Runtime> Producer<R> {
 
         let delivered = completions.into_iter().map(|completion| {
             let TopicPartition { topic, partition } = completion.partition;
+            let accepted = completion.result?;
             Ok(Delivered {
                 topic,
                 partition,
-                base_offset: completion.result?,
+                base_offset: accepted.base_offset,
+                append_time_ms: accepted.append_time_ms,
                 records: u32::try_from(completion.waiters.len()).unwrap_or(u32::MAX),
             })
         });

@@ -20,6 +20,15 @@ use crate::{Connection, Error, ErrorCode, Stream, TopicPartition};
 /// The encoded batches of one request.
 pub(super) type Batches = BTreeMap<TopicPartition, Bytes>;
 
+/// The broker's response to a batch that it has accepted.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Accepted {
+    /// The offset of the batch's first record, or -1 if unknown.
+    pub(super) base_offset: i64,
+    /// The timestamp that the broker has given the records, if the topic has `LogAppendTime`.
+    pub(super) append_time_ms: Option<i64>,
+}
+
 /// The fields that are the same in all Produce requests of a producer.
 pub(super) struct ProduceParams {
     pub(super) acks: Acks,
@@ -72,9 +81,13 @@ impl ProduceParams {
         &self,
         connection: &mut Connection<S>,
         batches: &Batches,
-    ) -> Result<Vec<Result<i64, Error>>, Error> {
+    ) -> Result<Vec<Result<Accepted, Error>>, Error> {
         if self.acks == Acks::None {
-            return Ok(vec![Ok(-1); batches.len()]);
+            let unknown = Accepted {
+                base_offset: -1,
+                append_time_ms: None,
+            };
+            return Ok(vec![Ok(unknown); batches.len()]);
         }
         let response = connection.receive::<ProduceRequest>().await?;
 
@@ -99,7 +112,10 @@ impl ProduceParams {
                 })
                 .map_err(|error| error.on_topic(Operation::Write, &name.topic))?;
             }
-            Ok(found.base_offset)
+            Ok(Accepted {
+                base_offset: found.base_offset,
+                append_time_ms: Some(found.log_append_time_ms).filter(|time_ms| *time_ms >= 0),
+            })
         };
         Ok(batches.keys().map(outcome).collect())
     }

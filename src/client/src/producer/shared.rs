@@ -138,10 +138,10 @@ impl State {
 
             let partition = completion.partition.partition;
             for (index, waiter) in (0..).zip(completion.waiters) {
-                let result = completion.result.clone().map(|base_offset| RecordMetadata {
+                let result = completion.result.clone().map(|accepted| RecordMetadata {
                     partition,
-                    offset: if base_offset >= 0 {
-                        base_offset.checked_add(index)
+                    offset: if accepted.base_offset >= 0 {
+                        accepted.base_offset.checked_add(index)
                     } else {
                         None
                     },

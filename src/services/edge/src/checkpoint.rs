@@ -109,6 +109,12 @@ pub(crate) struct Advance {
     /// The number of records that were left out because this site had forwarded them before, and
     /// they had come back to it.
     pub(crate) looped: u64,
+    /// The number of records that were left out because the upstream topic does not accept them.
+    #[serde(default)]
+    pub(crate) rejected: u64,
+    /// The number of records whose timestamps were replaced.
+    #[serde(default)]
+    pub(crate) retimed: u64,
 }
 
 /// The positions of a site, and what it could not forward exactly once.
@@ -153,7 +159,10 @@ impl Checkpoint {
     }
 
     pub(crate) fn add_incident(&mut self, incident: String) {
-        tracing::warn!(incident, "edge site cannot forward each record once");
+        tracing::warn!(
+            incident,
+            "edge site cannot forward each record once and unchanged"
+        );
         let recent = &mut self.incidents.recent;
         recent.push(incident);
         recent.drain(..recent.len().saturating_sub(RECENT_INCIDENTS_MAX));
@@ -192,6 +201,8 @@ impl Checkpoint {
                 position.add_fingerprint(last);
             }
             self.incidents.looped += advance.looped;
+            self.incidents.rejected += advance.rejected;
+            self.incidents.retimed += advance.retimed;
         }
         Ok(())
     }

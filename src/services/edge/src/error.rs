@@ -1,6 +1,6 @@
 //! The errors of the edge service. All are retried, and are shown in the site's status meanwhile.
 
-use tailwater_client::Error;
+use tailwater_client::{Error, ErrorCode};
 use tailwater_fleet::FleetError;
 
 pub(crate) type Result<T, E = EdgeError> = std::result::Result<T, E>;
@@ -9,6 +9,9 @@ pub(crate) type Result<T, E = EdgeError> = std::result::Result<T, E>;
 pub(crate) enum EdgeError {
     #[error(transparent)]
     Kafka(Box<Error>),
+    /// The upstream topic does not accept the size or the contents of a record.
+    #[error(transparent)]
+    Rejected(Box<Error>),
     #[error(transparent)]
     Fleet(#[from] FleetError),
     #[error(transparent)]
@@ -40,6 +43,25 @@ pub(crate) enum EdgeError {
          without a sign of a clone"
     )]
     AwaitingReset,
+}
+
+impl EdgeError {
+    /// Converts the failure to send forwarded records.
+    pub(crate) fn of_delivery(error: Error) -> Self {
+        use ErrorCode::{InvalidRecord, MessageTooLarge, RecordListTooLarge};
+
+        // The producer reports a record that exceeds its buffer as a usage error.
+        let is_rejection = matches!(error, Error::Usage(_))
+            || matches!(
+                error.error_code(),
+                Some(InvalidRecord | MessageTooLarge | RecordListTooLarge)
+            );
+        if is_rejection {
+            Self::Rejected(Box::new(error))
+        } else {
+            error.into()
+        }
+    }
 }
 
 impl From<Error> for EdgeError {

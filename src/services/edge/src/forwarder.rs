@@ -9,6 +9,9 @@
 //! 2. Read as many bytes as the *pacer*, which limits the bandwidth, allows.
 //! 3. Check the positions again, and commit the records upstream together with the new positions.
 //!
+//! If the upstream topic rejects the commit because of a record, the next turns send fewer records,
+//! until the [`RejectionSearch`] has found that record.
+//!
 //! The *session* owns the site's transactional ID, and its *checkpoint* has the committed
 //! positions. A *clone* is another process with this site's credentials, such as a copy of its
 //! disk. Forwarding pauses while a clone is running.
@@ -18,14 +21,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_client::{Fetched, Record};
-use tailwater_fleet::{EdgeSettings, ForwardedTopic};
+use tailwater_fleet::{EdgeSettings, ForwardedTopic, RejectionPolicy};
 use tailwater_source::{Loss, Verdict};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::checkpoint::{Checkpoint, Position};
 use crate::error::{EdgeError, Result};
-use crate::outgoing::Converter;
+use crate::outgoing::{Converter, Destination};
 use crate::pacer::Pacer;
+use crate::rejections::RejectionSearch;
 use crate::session::Session;
 use crate::site::{Activity, RetrySchedule, Site, connect};
 use crate::source::{Discontinuity, LogReader, TopicBounds};
@@ -58,6 +62,7 @@ pub(crate) async fn run(site: Arc<Site>) {
             settings: &settings,
             pacer: Pacer::new(rate),
             retries: BTreeMap::new(),
+            searches: BTreeMap::new(),
             round: 0,
         };
         tokio::select! {
@@ -73,6 +78,8 @@ struct Forwarder<'a> {
     settings: &'a EdgeSettings,
     pacer: Pacer,
     retries: BTreeMap<Activity, RetrySchedule>,
+    /// The search for a rejected record, by topic. It outlasts the session, which a rejection ends.
+    searches: BTreeMap<String, RejectionSearch>,
     /// The number of rounds so far, which rotates the partition that is read first.
     round: usize,
 }
@@ -88,11 +95,30 @@ struct Connections {
 }
 
 /// The records that one turn has read.
-#[derive(Default)]
 struct Backlog {
     fetched: Vec<Fetched>,
     /// Whether the topic has committed records that this turn has not read.
     has_more: bool,
+}
+
+impl Backlog {
+    fn has_record(&self, matches: impl FnMut(&Record) -> bool) -> bool {
+        let mut records = self.fetched.iter().flat_map(|fetched| &fetched.records);
+        records.any(matches)
+    }
+
+    /// Leaves the records to later turns that this turn's commit should not have.
+    fn fit_to(&mut self, destination: &Destination<'_>) {
+        for fetched in &mut self.fetched {
+            let fitting_count = destination.limits.fitting_count(&fetched.records);
+            let count = fitting_count.min(destination.search.count_max(fetched));
+            if let Some(first_left) = fetched.records.get(count) {
+                fetched.next_offset = first_left.offset;
+                fetched.records.truncate(count);
+                self.has_more = true;
+            }
+        }
+    }
 }
 
 impl Forwarder<'_> {
@@ -179,7 +205,9 @@ impl Forwarder<'_> {
 
         let started = Instant::now();
         let sent_before = connections.session.sent_bytes();
-        let outcome = Box::pin(self.forward(connections, name, settings)).await;
+        let mut search = self.searches.remove(name).unwrap_or_default();
+        let outcome = Box::pin(self.forward(connections, name, settings, &mut search)).await;
+        self.searches.insert(name.to_owned(), search);
         let sent_bytes = connections.session.sent_bytes() - sent_before;
 
         // Adapt the size of the next commit. A slow failure counts as a timeout.
@@ -208,14 +236,21 @@ impl Forwarder<'_> {
         connections: &mut Connections,
         name: &str,
         settings: ForwardedTopic,
+        search: &mut RejectionSearch,
     ) -> Result<bool> {
         connections.session.open_topic(name).await?;
         let topic = TopicBounds::load(connections.local.client(), name).await?;
         self.correct_positions(connections, &topic).await?;
 
-        let Backlog { fetched, has_more } = self.read(connections, &topic).await?;
+        // Wait for the first status to be accepted, which reveals the upstream time.
+        let Some(upstream_clock) = self.site.progress().upstream_clock else {
+            return Ok(false);
+        };
+
+        let mut backlog = self.read(connections, &topic, search.partition()).await?;
         // A clone may have been detected while this process was connecting or reading.
-        if fetched.is_empty() || self.site.progress().clones.has_conflict() {
+        if backlog.fetched.is_empty() || self.site.progress().clones.has_conflict() {
+            *search = RejectionSearch::Idle;
             return Ok(false);
         }
 
@@ -225,6 +260,22 @@ impl Forwarder<'_> {
             converter,
             ..
         } = connections;
+
+        // Change or skip records only by the upstream topic's current configuration.
+        let mut destination = Destination {
+            settings,
+            limits: session.limits(name).await?,
+            now_ms: upstream_clock.now_ms(),
+            search,
+        };
+        if backlog.has_record(|record| destination.affects(record)) {
+            destination.limits = session.reload_limits(name).await?;
+        }
+        backlog.fit_to(&destination);
+        let Backlog { fetched, has_more } = backlog;
+        let search_if_rejected = RejectionSearch::after_rejection_of(&fetched);
+        let next_offset = fetched[0].next_offset;
+
         // Check the positions again. If they also hold after the fetch, the log was not replaced or
         // rolled back meanwhile. Otherwise the next turn corrects them.
         let topic = TopicBounds::load(local.client(), name).await?;
@@ -235,11 +286,18 @@ impl Forwarder<'_> {
             if found.is_some_and(|found| found.verdict == Verdict::Reset) {
                 return Err(EdgeError::AwaitingReset);
             }
-            chunks.push(converter.convert(fetched, position, settings).await?);
+            chunks.push(converter.convert(fetched, position, &destination).await?);
         }
 
         let records: usize = chunks.iter().map(|chunk| chunk.records.len()).sum();
-        session.forward(name, settings.delivery, chunks).await?;
+        match session.forward(name, settings.delivery, chunks).await {
+            Err(EdgeError::Rejected(error)) if settings.rejected == RejectionPolicy::Skip => {
+                *search = search_if_rejected.with_reason(error.to_string());
+                return Ok(true);
+            }
+            outcome => outcome?,
+        }
+        search.handle_commit(next_offset);
         self.site.metrics.forwarded_records.inc_by(records as u64);
         Ok(has_more)
     }
@@ -301,13 +359,19 @@ impl Forwarder<'_> {
         Ok(())
     }
 
-    /// Fetches once from each partition that has records, until the budget is used up.
-    async fn read(&self, connections: &mut Connections, topic: &TopicBounds) -> Result<Backlog> {
+    /// Fetches once from each partition that has records, until the budget is used up. With
+    /// `only_partition`, no other partition is read.
+    async fn read(
+        &self,
+        connections: &mut Connections,
+        topic: &TopicBounds,
+        only_partition: Option<i32>,
+    ) -> Result<Backlog> {
         let positions = &connections.session.checkpoint.positions[&*topic.name];
         let mut ranges = Vec::new();
         for (&partition, available) in &topic.bounds {
             let unread = positions[&partition].offset..available.end;
-            if !unread.is_empty() {
+            if !unread.is_empty() && only_partition.is_none_or(|only| only == partition) {
                 ranges.push((partition, unread));
             }
         }
@@ -316,7 +380,10 @@ impl Forwarder<'_> {
         let first = self.round.checked_rem(ranges.len()).unwrap_or(0);
         ranges.rotate_left(first);
 
-        let mut backlog = Backlog::default();
+        let mut backlog = Backlog {
+            fetched: Vec::new(),
+            has_more: only_partition.is_some(),
+        };
         let mut budget = self.pacer.budget_bytes;
         for (partition, offsets) in ranges {
             if budget == 0 {

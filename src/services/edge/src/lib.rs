@@ -12,6 +12,7 @@
 //!   fails.
 //! - `forwarder` reads the local topics (`source`), converts the records (`outgoing`), and commits
 //!   them with their `checkpoint` in an upstream `session`, at the rate that the `pacer` allows.
+//!   It fits the records to the upstream topic's `limits`, and skips those that cause `rejections`.
 //! - `reporter` writes the status, updates the `metrics` and detects *clones*, which are other
 //!   processes with the same site's credentials.
 //!
@@ -28,9 +29,11 @@ mod downloads;
 mod error;
 mod forwarder;
 mod keys;
+mod limits;
 mod metrics;
 mod outgoing;
 mod pacer;
+mod rejections;
 mod reporter;
 mod service;
 mod session;

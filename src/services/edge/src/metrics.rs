@@ -17,6 +17,8 @@ pub(crate) struct EdgeMetrics {
     lost: Gauge,
     resets: Gauge,
     looped: Gauge,
+    rejected: Gauge,
+    retimed: Gauge,
 }
 
 impl EdgeMetrics {
@@ -56,6 +58,16 @@ impl EdgeMetrics {
                 "Records that had passed this site before, or -1 if unknown",
                 &metrics.looped,
             ),
+            (
+                "rejected_records",
+                "Records left out because the upstream topic rejects them, or -1 if unknown",
+                &metrics.rejected,
+            ),
+            (
+                "retimed_records",
+                "Records forwarded with the upstream cluster's time, or -1 if unknown",
+                &metrics.retimed,
+            ),
         ] {
             context.register_metric(name, help, gauge.clone());
         }
@@ -86,5 +98,9 @@ impl EdgeMetrics {
             .set(or_unknown(incidents.map(|incidents| incidents.resets)));
         self.looped
             .set(or_unknown(incidents.map(|incidents| incidents.looped)));
+        self.rejected
+            .set(or_unknown(incidents.map(|incidents| incidents.rejected)));
+        self.retimed
+            .set(or_unknown(incidents.map(|incidents| incidents.retimed)));
     }
 }

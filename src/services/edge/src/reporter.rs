@@ -8,16 +8,16 @@
 //! The offsets of those records also reveal *clones*. A clone is another process with the same
 //! site's credentials, such as a copy of the site's disk.
 
-use std::ops::Range;
 use std::sync::Arc;
 
-use tailwater_client::{Client, Codec, Compression, Producer, ProducerConfig, Record, Tokio};
+use tailwater_client::{Client, Codec, Compression, Lag, Producer, ProducerConfig, Record, Tokio};
 use tailwater_fleet::{EdgeSettings, SiteStatus};
 use tailwater_security::Operation;
 use tokio::time::timeout;
 
 use crate::downloads;
 use crate::error::Result;
+use crate::limits::UpstreamClock;
 use crate::site::{Activity, Site, connect};
 use crate::source::TopicBounds;
 
@@ -161,15 +161,17 @@ impl Reporter {
         let mut lag = 0;
         for name in settings.forward.keys() {
             let topic = TopicBounds::load(client, name).await?;
-            for (&partition, &Range { start, end }) in &topic.bounds {
+            for (&partition, log) in &topic.bounds {
                 // A position in a log that was replaced or rolled back counts as the log start.
                 let next = match checkpoint.position(name, partition) {
-                    Some(position) if position.topic_id == topic.id && position.offset <= end => {
-                        position.offset.max(start)
+                    Some(position)
+                        if position.topic_id == topic.id && position.offset <= log.end =>
+                    {
+                        position.offset
                     }
-                    _ => start,
+                    _ => log.start,
                 };
-                lag += end.abs_diff(next);
+                lag += Lag::new(next, log.clone()).offsets().unsigned_abs();
             }
         }
         Ok(Some(lag))
@@ -201,7 +203,14 @@ impl Reporter {
             .map(|delivery| delivery.base_offset)
             .find(|offset| *offset >= 0);
         self.site.progress().clones.record(offset);
-        delivered?;
+
+        // The status topic has `LogAppendTime`, so the response has the upstream cluster's time.
+        if let Some(time_ms) = delivered?
+            .iter()
+            .find_map(|delivery| delivery.append_time_ms)
+        {
+            self.site.progress().upstream_clock = Some(UpstreamClock::new(time_ms));
+        }
 
         // No ACL allows a site to write its own config topic. If the broker says that the site may,
         // the ACLs are not enforced.

@@ -33,6 +33,7 @@ use tokio::time::Instant;
 
 use crate::checkpoint::{Checkpoint, DELTAS_MAX};
 use crate::error::{EdgeError, Result};
+use crate::limits::TopicLimits;
 use crate::outgoing::Chunk;
 use crate::site::{Upstream, connect};
 use crate::source::{LogReader, TopicBounds};
@@ -53,6 +54,8 @@ pub(crate) struct Session {
     plain: Option<BackgroundProducer>,
     /// The upstream partition counts, by local topic.
     partition_counts: BTreeMap<String, i32>,
+    /// The last known limits of the upstream topics, by local topic.
+    limits: BTreeMap<String, TopicLimits>,
     commits: usize,
 }
 
@@ -99,6 +102,7 @@ impl Session {
             transactional,
             plain,
             partition_counts: BTreeMap::new(),
+            limits: BTreeMap::new(),
             commits: 0,
         })
     }
@@ -144,6 +148,22 @@ impl Session {
         Ok(count)
     }
 
+    /// Returns the last known limits of a local topic's upstream topic.
+    pub(crate) async fn limits(&mut self, topic: &str) -> Result<TopicLimits> {
+        match self.limits.get(topic) {
+            Some(limits) => Ok(*limits),
+            None => self.reload_limits(topic).await,
+        }
+    }
+
+    /// Returns the current limits of a local topic's upstream topic.
+    pub(crate) async fn reload_limits(&mut self, topic: &str) -> Result<TopicLimits> {
+        let name = self.site.data_topic(topic);
+        let limits = TopicLimits::load(self.reader.client(), &name).await?;
+        self.limits.insert(topic.to_owned(), limits);
+        Ok(limits)
+    }
+
     /// Commits a checkpoint without any records.
     pub(crate) async fn replace_checkpoint(&mut self, mut checkpoint: Checkpoint) -> Result<()> {
         self.begin()?;
@@ -168,13 +188,20 @@ impl Session {
             None
         };
         let mut pending = Vec::new();
-        for Chunk { records, advance } in chunks {
+        let mut incidents = Vec::new();
+        for Chunk {
+            records,
+            advance,
+            incident,
+        } in chunks
+        {
+            incidents.extend(incident);
             let partition = TopicPartition::new(Arc::clone(&target), advance.partition % count);
             let deliveries = match plain {
-                Some(plain) => plain.send_batch(&partition, records).await?,
-                None => self.transactional.send_batch(&partition, records).await?,
+                Some(plain) => plain.send_batch(&partition, records).await,
+                None => self.transactional.send_batch(&partition, records).await,
             };
-            pending.push((advance, deliveries));
+            pending.push((advance, deliveries.map_err(EdgeError::of_delivery)?));
         }
 
         // Wait for the deliveries, and note where each partition's last record was written.
@@ -186,7 +213,7 @@ impl Session {
                 .position(topic, advance.partition)
                 .and_then(|position| position.written_at);
             for delivery in deliveries {
-                let written = delivery.await?;
+                let written = delivery.await.map_err(EdgeError::of_delivery)?;
                 advance.written_at = written.offset.map(|offset| (written.partition, offset));
                 // If the upstream log assigns an offset that an earlier record had, it has been
                 // truncated and has lost that record.
@@ -204,6 +231,11 @@ impl Session {
         let mut record = checkpoint.advance(topic, &advances)?;
         if has_loss {
             report_upstream_loss(&mut checkpoint, &target);
+        }
+        for incident in incidents {
+            checkpoint.add_incident(incident);
+        }
+        if has_loss || checkpoint.incidents.recent != self.checkpoint.incidents.recent {
             record = checkpoint.snapshot();
         }
         self.commit(record, checkpoint).await

@@ -27,6 +27,7 @@ use tokio::time::Instant;
 
 use crate::checkpoint::Checkpoint;
 use crate::error::{EdgeError, Result};
+use crate::limits::UpstreamClock;
 use crate::metrics::EdgeMetrics;
 use crate::reporter::CloneDetector;
 
@@ -72,6 +73,8 @@ pub(crate) struct Progress {
     pub(crate) checkpoint: Option<Arc<Checkpoint>>,
     /// The check for other processes with this site's credentials.
     pub(crate) clones: CloneDetector,
+    /// The upstream cluster's time, once it has accepted a status.
+    pub(crate) upstream_clock: Option<UpstreamClock>,
     pub(crate) errors: BTreeMap<Activity, String>,
 }
 

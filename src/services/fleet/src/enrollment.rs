@@ -95,6 +95,7 @@ impl Enrollment {
         let allow = |operation, name: &str| topic_acl(&user, operation, name);
         let mut acls = vec![
             allow(Operation::Write, &site.data_topic("*")),
+            allow(Operation::DescribeConfigs, &site.data_topic("*")),
             allow(Operation::Read, &site.config_topic()),
             allow(Operation::Write, &site.status_topic()),
             allow(Operation::Read, &site.positions_topic()),

@@ -89,6 +89,19 @@ pub struct ForwardedTopic {
     pub delivery: Delivery,
     /// The treatment of schema IDs.
     pub schema_ids: SchemaIds,
+    /// The treatment of a record that the upstream topic does not accept.
+    pub rejected: RejectionPolicy,
+}
+
+/// What a site does about a record that the upstream topic rejects for its size or contents.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RejectionPolicy {
+    /// The record is reported and left out. It stays in the site's topic.
+    #[default]
+    Skip,
+    /// The topic is not forwarded until the upstream topic accepts the record.
+    Wait,
 }
 
 /// A delivery guarantee.

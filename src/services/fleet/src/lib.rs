@@ -32,7 +32,7 @@ mod topic_configs;
 
 pub use admin::{FleetAdmin, SiteUpdate};
 pub use enrollment::Enrollment;
-pub use file::{Delivery, EdgeSettings, ForwardedTopic, SchemaIds, SiteFile};
+pub use file::{Delivery, EdgeSettings, ForwardedTopic, RejectionPolicy, SchemaIds, SiteFile};
 pub use limits::SiteQuota;
 pub use names::{Labels, SiteName, format_labels, parse_labels};
 pub use revisions::{RevisedConfig, SiteConfig, read_config};

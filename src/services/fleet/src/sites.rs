@@ -75,7 +75,13 @@ pub struct Incidents {
     pub resets: u64,
     /// The records that were left out because they had passed the site before.
     pub looped: u64,
-    /// Descriptions of the latest losses and resets, oldest first.
+    /// The records that were left out because the upstream topic does not accept them.
+    #[serde(default)]
+    pub rejected: u64,
+    /// The records that were forwarded with the upstream cluster's time instead of their timestamp.
+    #[serde(default)]
+    pub retimed: u64,
+    /// Descriptions of the latest incidents, oldest first.
     pub recent: Vec<String>,
 }
 

@@ -10,7 +10,7 @@ fn partition() -> TopicPartition {
     TopicPartition::new("t", 0)
 }
 
-fn error(code: ErrorCode) -> Result<i64, Error> {
+fn error(code: ErrorCode) -> Result<Accepted, Error> {
     Error::check(code.code(), None, String::new).map(|()| 0)
 }
 
@@ -48,7 +48,7 @@ fn completed(accumulator: &mut Accumulator<u32>) -> Vec<(u32, bool)> {
 fn pipelining() -> Accumulator<u32> {
     let mut accumulator = accumulator(1, 8);
     assert_eq!(send(&mut accumulator, 1), [(7, 0)]);
-    accumulator.handle_response(&partition(), Ok(0));
+    accumulator.handle_response(&partition(), Ok(Accepted::default()));
     assert_eq!(completed(&mut accumulator), [(0, true)]);
     let window: Vec<_> = (1..=5).map(|sequence| (7, sequence)).collect();
     assert_eq!(send(&mut accumulator, 1), window);
@@ -66,7 +66,7 @@ fn resends_in_order_to_a_new_leader_once_the_old_one_has_responded() {
     }
     assert_eq!(completed(&mut accumulator), []);
     assert_eq!(send(&mut accumulator, 2), [(7, 1)]);
-    accumulator.handle_response(&partition(), Ok(1));
+    accumulator.handle_response(&partition(), Ok(Accepted::default()));
     assert_eq!(send(&mut accumulator, 2).len(), 5);
 }
 
@@ -94,7 +94,7 @@ fn batch_lingers_until_it_is_flushed() {
     assert_eq!(send(&mut accumulator, 1).len(), 1);
     accumulator.append(partition(), &Record::new("x"), 3, SECOND);
     assert!(!accumulator.is_flushed(mark));
-    accumulator.handle_response(&partition(), Ok(0));
+    accumulator.handle_response(&partition(), Ok(Accepted::default()));
     assert!(accumulator.is_flushed(mark));
     assert_eq!(accumulator.completions[0].waiters, [0, 1, 2]);
 }
@@ -120,6 +120,6 @@ fn sequence_numbers_wrap_to_zero() {
         next: i32::MAX,
     });
     assert_eq!(send(&mut accumulator, 1), [(7, i32::MAX)]);
-    accumulator.handle_response(&partition(), Ok(0));
+    accumulator.handle_response(&partition(), Ok(Accepted::default()));
     assert_eq!(send(&mut accumulator, 1), [(7, 0)]);
 }

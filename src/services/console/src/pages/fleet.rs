@@ -30,6 +30,8 @@ const TABLE: Table<'static> = Table {
         "Lag",
         "Lost",
         "Resets",
+        "Rejected",
+        "Retimed",
         "Labels",
     ],
     order: "Site",
@@ -62,6 +64,8 @@ fn row(site: &Site) -> Vec<Cell> {
         count(site.status.as_ref().and_then(|status| status.lag)),
         count(site.incidents().map(|incidents| incidents.lost)),
         count(site.incidents().map(|incidents| incidents.resets)),
+        count(site.incidents().map(|incidents| incidents.rejected)),
+        count(site.incidents().map(|incidents| incidents.retimed)),
         Cell::text(&format_labels(&site.labels)),
     ]
 }
