@@ -18,6 +18,7 @@ use crate::file_encryption::FileKeys;
 use crate::io_scheduler::IoScheduler;
 use crate::memory_dir::TmpfsQuota;
 use crate::metrics::ShardMetrics;
+use crate::wall_clock::ClockState;
 
 /// The per-shard state behind this crate's free functions.
 pub(crate) struct ShardContext {
@@ -35,6 +36,8 @@ pub(crate) struct ShardContext {
     pub(crate) tmpfs: OnceCell<TmpfsQuota>,
     /// The encryption keys of the files that this shard opens. See [`crate::set_file_keys`].
     pub(crate) file_keys: RefCell<Option<Rc<dyn FileKeys>>>,
+    /// See [`crate::set_clock_state`].
+    pub(crate) clock_state: Cell<ClockState>,
     /// The values of [`shard_local`].
     locals: RefCell<Vec<Rc<dyn Any>>>,
 }
@@ -57,6 +60,7 @@ impl ShardContext {
             metrics,
             tmpfs: OnceCell::new(),
             file_keys: RefCell::new(None),
+            clock_state: Cell::default(),
             locals: RefCell::default(),
         })
     }

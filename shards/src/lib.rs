@@ -49,6 +49,7 @@ pub mod staging;
 pub mod sync;
 mod task;
 mod time;
+mod wall_clock;
 mod worker_pool;
 mod yielding;
 
@@ -108,7 +109,11 @@ pub use task::{
 };
 pub use time::{
     Elapsed, Instant, Sleep, now, poll_began, random_secret, random_u64, random_uuid, sleep,
-    sleep_until, timeout, wall_clock_ms,
+    sleep_until, timeout,
+};
+pub use wall_clock::{
+    CLOCK_SKEW_MAX, ClockReading, ClockState, clock_state, expiry_clock_ms, host_clock_ms,
+    is_clock_trusted, set_clock_state, wall_clock_ms,
 };
 pub use worker_pool::{offload, spawn_blocking, spawn_blocking_io};
 pub use yielding::{YieldBudget, YieldingIterator, is_yield_due, yield_if_due};

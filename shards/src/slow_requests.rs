@@ -19,7 +19,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use crate::latency::{Snapshot, StageTimes};
-use crate::time::{Instant, now, wall_clock_ms};
+use crate::time::{Instant, now};
+use crate::wall_clock::wall_clock_ms;
 use crate::{ShardId, context};
 
 /// Number of slowest requests retained per shard and minute.

@@ -1,4 +1,4 @@
-//! Clocks, timers and randomness of the current shard.
+//! The monotonic clock, timers and randomness of the current shard.
 //!
 //! All are virtual in the simulator. An [`Instant`] counts from engine startup, so it is
 //! meaningless outside its process.
@@ -69,15 +69,6 @@ pub fn poll_began() -> Instant {
         EngineHandle::Native(shard) => Instant(shard.poll_began_nanos()),
         EngineHandle::Glommio(shard) => Instant(shard.poll_began_nanos()),
         EngineHandle::Sim(_) => now(),
-    })
-}
-
-/// Returns Unix time in milliseconds, the clock used for record timestamps. It may jump in either
-/// direction.
-pub fn wall_clock_ms() -> i64 {
-    context::with(|context| match &context.engine {
-        EngineHandle::Glommio(_) | EngineHandle::Native(_) => host::wall_clock_ms(),
-        EngineHandle::Sim(shard) => shard.wall_clock_ms(),
     })
 }
 

@@ -281,6 +281,8 @@ mutant! {
     RetentionByClockJump,
     /// Injected bug (replication): retention deletes segments above the high watermark.
     RetentionPassesHighWatermark,
+    /// Injected bug (replication): a node trusts its host's clock, whatever the other clocks say.
+    HostClockTrusted,
     /// Injected bug (`write.caching`): unsynced bytes are never scheduled for a flush.
     CachedNeverFlushed,
     /// Injected bug (Produce): acks=1 is acknowledged as soon as the batch is appended in memory.

@@ -101,7 +101,7 @@ const FAMILIES: [CounterFamily; 8] = [
 ];
 
 /// The name and help text of each gauge of a cluster node.
-const CLUSTER_GAUGES: [(&str, &str); 13] = [
+const CLUSTER_GAUGES: [(&str, &str); 15] = [
     ("replicas", "Partition replicas on this broker."),
     ("leaders", "Partitions that this broker leads."),
     (
@@ -142,6 +142,14 @@ const CLUSTER_GAUGES: [(&str, &str); 13] = [
     (
         "balancer_blocked",
         "1 on the active controller if the balancer needs an operator.",
+    ),
+    (
+        "clock_trusted",
+        "1 if most nodes confirm this host's clock. Otherwise nothing expires on this node.",
+    ),
+    (
+        "clock_skew_seconds",
+        "How far this host's clock is ahead of that of most nodes, if they have agreed on a time.",
     ),
 ];
 

@@ -19,6 +19,7 @@
 //! plane's messages are in `rpc`.
 
 mod cached_topics;
+mod clock_comparison;
 mod cluster_id;
 mod config;
 mod consumer_lag;

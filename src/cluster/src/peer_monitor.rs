@@ -1,5 +1,5 @@
-//! Keeps a connection to every other node, to measure the round trip and to notice at once when a
-//! process exits.
+//! Keeps a connection to every other node, to measure the round trip, to compare clocks, and to
+//! notice at once when a process exits.
 //!
 //! One task for each node pings it and records [`Observations`]. [`run`] summarizes those into a
 //! [`PeerStatus`] for the quorum and the broker, whose timeouts for elections, sessions and
@@ -18,8 +18,11 @@ use tailwater_client::{Address, Error as ClientError};
 use tailwater_partition::PeerStatus;
 use tailwater_raft::MemberStatus;
 use tailwater_shards::sync::Notify;
-use tailwater_shards::{Instant, ShardId, Task, now, sleep_until, spawn, timeout};
+use tailwater_shards::{
+    ClockReading, Instant, ShardId, Task, host_clock_ms, now, sleep_until, spawn, timeout,
+};
 
+use crate::clock_comparison::ClockComparison;
 use crate::quorum::Quorum;
 use crate::{PeerConnection, PeerConnector, PeerError, rpc};
 
@@ -46,6 +49,8 @@ struct Observations {
     /// Whether all the node's addresses refused the last connection, which means that its process
     /// is not running.
     is_refusing: bool,
+    /// The node's clock in its latest response.
+    clock: Option<ClockReading>,
 }
 
 impl Observations {
@@ -57,7 +62,11 @@ impl Observations {
             .unwrap_or_default()
     }
 
-    fn record_response(&mut self, sent_at: Instant) {
+    fn record_response(&mut self, sent_at: Instant, unix_ms: i64) {
+        // Assume that the node read its clock halfway through the round trip.
+        let at = sent_at + sent_at.elapsed() / 2;
+        self.clock = Some(ClockReading { unix_ms, at });
+
         self.round_trips.truncate(SAMPLES - 1);
         self.round_trips.push_front(sent_at.elapsed());
         self.responded_at = now();
@@ -88,6 +97,7 @@ pub(crate) async fn run(quorum: Rc<Quorum>, connector: PeerConnector, broker: Br
     });
     let quorum = &monitor.quorum;
     let mut peers = BTreeMap::<i32, Peer>::new();
+    let mut clocks = ClockComparison::new(now());
     loop {
         // Start and stop the watchers to match the current members.
         let members = quorum.raft.status().members;
@@ -115,6 +125,19 @@ pub(crate) async fn run(quorum: Rc<Quorum>, connector: PeerConnector, broker: Br
         let status = summarize(&peers, &voters);
         if quorum.peer_status.replace(status.clone()) != status {
             broker.set_peer_status(status).await;
+        }
+
+        // Compare the clocks, once it is known how many nodes make a majority.
+        if !members.is_empty() {
+            let own = ClockReading {
+                unix_ms: host_clock_ms(),
+                at: now(),
+            };
+            let readings = peers.values().map(|peer| peer.observations.borrow().clock);
+            let state = clocks.update(own, &Vec::from_iter(readings));
+            if let Some(state) = state {
+                broker.set_clock_state(state).await;
+            }
         }
 
         let observed = pin!(monitor.observed.notified());
@@ -186,6 +209,7 @@ impl PeerMonitor {
             responded_at: now(),
             disconnected_at: None,
             is_refusing: false,
+            clock: None,
         }));
         let watch = Rc::clone(self).watch(id, addresses.clone(), Rc::clone(&observations));
         Peer {
@@ -235,9 +259,10 @@ impl PeerMonitor {
         let mut samples = 0;
         loop {
             let sent_at = now();
-            self.quorum
-                .check_peer(id, &rpc::identify(&mut connection).await?)?;
-            seen.borrow_mut().record_response(sent_at);
+            let identity = rpc::identify(&mut connection).await?;
+            self.quorum.check_peer(id, &identity)?;
+            seen.borrow_mut()
+                .record_response(sent_at, identity.clock_ms);
 
             // Take the first samples without a pause, so that the round trip is known early.
             if samples < SAMPLES {

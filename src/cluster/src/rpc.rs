@@ -113,6 +113,8 @@ pub(crate) struct PeerIdentity {
     /// The values that `cluster_id` had earlier. It changes whenever an operator recovers the
     /// cluster after most voters were lost.
     pub(crate) former_ids: Vec<Uuid>,
+    /// The clock of the node's host, in Unix milliseconds.
+    pub(crate) clock_ms: i64,
 }
 
 impl PeerIdentity {
@@ -372,6 +374,7 @@ mod tests {
             "configured_voters" => [1],
             "storage" => {"bucket" => null, "is_encrypted" => false},
             "former_ids" => [],
+            "clock_ms" => 0,
             "added_later" => 7,
         }});
         let decoded = decode::<PeerResponse>(encode(&identity.unwrap(), &[])).now_or_never();
@@ -388,7 +391,7 @@ mod tests {
         let newer = [&[FORMAT_VERSION + 1], &payload[1..]].concat();
         assert_eq!(
             parse(&newer).unwrap_err().to_string(),
-            "unsupported message format 6; use a newer version of Tailwater"
+            "unsupported message format 7; use a newer version of Tailwater"
         );
     }
 

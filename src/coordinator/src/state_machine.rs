@@ -25,6 +25,8 @@ pub struct StepContext {
     pub now: Duration,
     /// Milliseconds since the Unix epoch, used for timestamps in records.
     pub wall_ms: i64,
+    /// Whether state may expire by `wall_ms`.
+    pub is_clock_trusted: bool,
     /// The log end offset of the coordinator's partition.
     pub log_end: i64,
     /// The leader epoch of the coordinator's partition, which Kafka calls the coordinator epoch.

@@ -98,6 +98,8 @@ fn cluster_gauges(gauges: &ClusterGauges) -> Value {
         "fenced_brokers": cluster.fenced_brokers,
         "balancer_moves": cluster.balancer_moves,
         "balancer_blocked": u8::from(cluster.is_balancer_blocked),
+        "clock_trusted": u8::from(cluster.is_clock_trusted),
+        "clock_skew_seconds": cluster.clock_skew_ms.map(|skew_ms| skew_ms / 1000),
     })
 }
 

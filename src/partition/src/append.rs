@@ -24,7 +24,7 @@ use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::now;
 use tailwater_storage::{Durability, StorageError};
 
-use crate::follower::NO_PRODUCER_EXPIRATION_MS;
+use crate::follower::{NO_PRODUCER_EXPIRATION_MS, effective_expiration_ms};
 use crate::producer_state::SequenceCheck;
 use crate::replica_context::LARGE_BATCH_BYTES;
 use crate::{
@@ -85,6 +85,8 @@ impl Partition {
             producer_owner,
             transaction,
         } = params;
+        let producer_expiration_ms = effective_expiration_ms(producer_expiration_ms);
+
         // Reject writes to a mirror topic before checking sequences. Its producer state describes
         // the source cluster's producers, so a local batch must not be compared with that state.
         if self.topic().mirror().is_some() {

@@ -11,7 +11,7 @@
 use bytes::Bytes;
 use tailwater_record::{BatchHeader, batches};
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{wall_clock_ms, yield_now};
+use tailwater_shards::{is_clock_trusted, wall_clock_ms, yield_now};
 use tailwater_storage::{BatchSummary, Durability, EpochEnd};
 
 use crate::producer_state::ProducerStates;
@@ -31,6 +31,17 @@ pub enum Truncation {
 
 /// A producer expiration time with which no producer ever expires.
 pub(crate) const NO_PRODUCER_EXPIRATION_MS: i64 = i64::MAX;
+
+/// Returns the producer expiration time that is in effect. No producer expires while the clock is
+/// not trusted, because its retries would be appended again.
+#[inline]
+pub(crate) fn effective_expiration_ms(configured_ms: i64) -> i64 {
+    if is_clock_trusted() {
+        configured_ms
+    } else {
+        NO_PRODUCER_EXPIRATION_MS
+    }
+}
 
 impl Partition {
     /// Returns the leader epoch of the last batch, or `None` if there has been none.
@@ -105,8 +116,9 @@ impl Partition {
 
         // Track the producer's state as the leader did, so that this replica can take over.
         let aborted = summary.and_then(|batch| {
+            let expiration_ms = effective_expiration_ms(producer_expiration_ms);
             self.producers()
-                .copy(&batch, wall_clock_ms(), producer_expiration_ms)
+                .copy(&batch, wall_clock_ms(), expiration_ms)
         });
         if let Some(aborted) = aborted {
             self.log().record_aborted(aborted);

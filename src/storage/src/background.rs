@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use tailwater_shards::{YieldBudget, timeout, wall_clock_ms, yield_now};
+use tailwater_shards::{YieldBudget, expiry_clock_ms, timeout, yield_now};
 
 use crate::deletion;
 use crate::full_wal_log::FullWalLog;
@@ -46,8 +46,10 @@ pub(crate) async fn retain(shared: Rc<StorageShard>) {
         for log in logs {
             work.spend(1).await;
 
-            let now_ms = wall_clock_ms();
-            if let Some(newest_ms) = log.take_future_timestamp_warning(now_ms) {
+            let now_ms = expiry_clock_ms();
+            if let Some(now_ms) = now_ms
+                && let Some(newest_ms) = log.take_future_timestamp_warning(now_ms)
+            {
                 let partition = log.topic_partition();
                 tracing::warn!(
                     %partition,
@@ -59,8 +61,13 @@ pub(crate) async fn retain(shared: Rc<StorageShard>) {
 
             let new_log_start = log.retained_from(now_ms);
             if new_log_start > log.log_start() {
+                let limit = if log.retained_from(None) == new_log_start {
+                    "retention.bytes"
+                } else {
+                    "retention.ms"
+                };
                 // Ignore the error: an offline log keeps its data.
-                drop(log.advance_log_start(new_log_start));
+                drop(log.expire_before(new_log_start, limit));
                 yield_now().await;
             }
         }

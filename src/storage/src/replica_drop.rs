@@ -30,7 +30,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Notify;
-use tailwater_shards::{dir, fatal, spawn, wall_clock_ms};
+use tailwater_shards::{dir, expiry_clock_ms, fatal, spawn, wall_clock_ms};
 
 use crate::checkpoint::checkpointer::checkpoint_with_retry;
 use crate::deletion::remove_directories;
@@ -104,8 +104,9 @@ impl ReplicaDrops {
     /// `needs_space` is set.
     pub(crate) fn expire_quarantine(&self, needs_space: bool) {
         let mut quarantined = self.quarantined.borrow_mut();
-        let expired =
-            quarantined.extract_if(.., |(end_ms, _)| needs_space || *end_ms <= wall_clock_ms());
+        let expired = quarantined.extract_if(.., |(end_ms, _)| {
+            needs_space || expiry_clock_ms().is_some_and(|now_ms| *end_ms <= now_ms)
+        });
         let paths: Vec<_> = expired.map(|(_, path)| path).collect();
         if !paths.is_empty() {
             tracing::warn!(

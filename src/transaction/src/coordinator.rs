@@ -541,7 +541,8 @@ impl TransactionCoordinatorShard {
     fn expire(&mut self, outcome: &mut CoordinatorResult, inputs: &StepContext) {
         let until_ms = inputs.wall_ms.saturating_sub(self.config.expiration_ms);
         let is_expired = |metadata: &TransactionMetadata| {
-            metadata.state != State::Ongoing
+            inputs.is_clock_trusted
+                && metadata.state != State::Ongoing
                 && !metadata.state.is_ending()
                 && metadata.updated_ms <= until_ms
         };

@@ -100,6 +100,7 @@ impl Harness {
             now: self.now,
             wall_ms: 1_700_000_000_000 + i64::try_from(self.now.as_millis()).unwrap()
                 - self.behind_ms,
+            is_clock_trusted: true,
             new_id: Uuid::nil(),
             payer: None,
             memory_budget: MemoryBudget::remaining(self.coordinator.bytes(), self.budget),

@@ -217,6 +217,22 @@ tests:
         exp_samples:
           - {labels: '{alertname="TailwaterConsumerLagHigh"}', value: 1}
 
+  - name: a clock is wrong, and retention overtakes a group
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tailwater", instance="a"}', values: 1x120}
+      - {series: 'tailwater_clock_trusted{job="tailwater", instance="a"}', values: 1 0x10}
+      - {series: 'tailwater_consumer_skipped_records{job="tailwater", instance="a", group="g", topic="t"}', values: 0 240x10}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="TailwaterClockUntrusted"}', value: 1}
+          - {labels: '{alertname="TailwaterConsumerRecordsSkipped"}', value: 1}
+
   - name: a dead-letter topic is missing
     interval: 1m
     input_series:

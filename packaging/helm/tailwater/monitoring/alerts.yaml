@@ -74,6 +74,13 @@ groups:
         annotations:
           summary: Cluster {{ $labels.job }} keeps electing controllers.
           description: Check the voters' disks and network, or raise controller.quorum.election.timeout.ms.
+      - alert: TailwaterClockUntrusted
+        expr: tailwater_clock_trusted{job=~".*tailwater.*"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Most nodes do not confirm the clock of broker {{ $labels.instance }}.
+          description: Nothing expires on this broker. Synchronize the hosts' clocks, and start the nodes that are down.
   - name: tailwater-storage
     rules:
       - alert: TailwaterDiskFull
@@ -206,6 +213,13 @@ groups:
         annotations:
           summary: Group {{ $labels.group }} is {{ $value | humanizeDuration }} behind in topic {{ $labels.topic }}.
           description: "`tailwater groups describe` shows its members and lag. Delete the group if it is no longer used."
+      - alert: TailwaterConsumerRecordsSkipped
+        expr: max by (job, group, topic) (tailwater_consumer_skipped_records{job=~".*tailwater.*"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Records of topic {{ $labels.topic }} were deleted before group {{ $labels.group }} consumed them.
+          description: "`tailwater groups lag` shows how many. Raise the topic's retention, or delete the group if it is no longer used."
       - alert: TailwaterDeadLettersPending
         expr: max by (job, group, topic) (tailwater_share_pending_dead_letters{job=~".*tailwater.*"}) > 0
         for: 15m

@@ -38,7 +38,9 @@ use tailwater_metadata::OFFSETS_TOPIC;
 use tailwater_partition::{Acks, Partition, PartitionError};
 use tailwater_record::{BatchBuilder, BatchHeader, NewRecord};
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{Counter, Instant, count, now, random_uuid, wall_clock_ms};
+use tailwater_shards::{
+    Counter, Instant, count, is_clock_trusted, now, random_uuid, wall_clock_ms,
+};
 use uuid::Uuid;
 
 use super::CoordinatorKind;
@@ -424,6 +426,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
             is_disk_full: self.is_write_blocked(),
             now: since_start(now()),
             wall_ms: wall_clock_ms(),
+            is_clock_trusted: is_clock_trusted(),
             new_id: Uuid::from_bytes(random_uuid()),
         }
     }

@@ -20,7 +20,7 @@ use std::time::Duration;
 use tailwater_metadata::balancer::BalancerState;
 use tailwater_metadata::config::{BrokerProblem, BucketConflict};
 use tailwater_metadata::{BrokerIds, PartitionState};
-use tailwater_shards::{now, poll_began, sleep};
+use tailwater_shards::{ClockState, clock_state, now, poll_began, set_clock_state, sleep};
 
 use crate::broker::BrokerShard;
 use crate::{Broker, BrokerHealth};
@@ -83,6 +83,12 @@ impl Broker {
                 .flatten()
                 .any(|health| health.has_bucket_errors),
         }
+    }
+
+    /// Tells all shards how the host's clock compares with those of the other nodes.
+    pub async fn set_clock_state(&self, state: ClockState) {
+        let set = async move |_: &Rc<BrokerShard>| set_clock_state(state);
+        self.inner.broadcast(set).await;
     }
 
     /// Returns the problems that any shard has.
@@ -166,6 +172,12 @@ impl BrokerShard {
             .and_then(|control_plane| control_plane.balancer_status());
         if balancer.is_some_and(|status| status.state == BalancerState::Blocked) {
             problems.push(BrokerProblem::BalancerBlocked);
+        }
+
+        match clock_state() {
+            ClockState::Skewed(_) => problems.push(BrokerProblem::ClockSkewed),
+            ClockState::Unconfirmed => problems.push(BrokerProblem::ClockUnconfirmed),
+            ClockState::Standalone | ClockState::Confirmed(_) => {}
         }
 
         if self.has_pending_takeovers() {

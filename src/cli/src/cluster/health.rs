@@ -33,7 +33,7 @@ const PROBLEMS: [(Problem, u8); 4] = [
 /// The problems that brokers report, with their severity and their text. `JournalStalled` means
 /// that diskless partitions cannot write to the bucket. `TakeoverPending` means that a new leader
 /// has not yet loaded such partitions from the bucket.
-const BROKER_PROBLEMS: [(BrokerProblem, u8, &str); 7] = [
+const BROKER_PROBLEMS: [(BrokerProblem, u8, &str); 9] = [
     (
         BrokerProblem::JournalStalled,
         CRITICAL,
@@ -49,6 +49,12 @@ const BROKER_PROBLEMS: [(BrokerProblem, u8, &str); 7] = [
     (BrokerProblem::BucketFailing, WARNING, "bucket errors"),
     (BrokerProblem::BucketDetached, WARNING, "detached bucket"),
     (BrokerProblem::BalancerBlocked, WARNING, "blocked balancer"),
+    (BrokerProblem::ClockSkewed, WARNING, "skewed clock"),
+    (
+        BrokerProblem::ClockUnconfirmed,
+        WARNING,
+        "unconfirmed clock",
+    ),
 ];
 
 /// The smallest quorum that survives a failure.

@@ -37,7 +37,7 @@ const TABLE_ROWS_MAX: usize = 20;
 const REPLICATION_FACTOR: &str = "default.replication.factor";
 
 /// The explanation of each problem that a broker can report.
-const WARNINGS: [(BrokerProblem, &str); 7] = [
+const WARNINGS: [(BrokerProblem, &str); 9] = [
     (
         BrokerProblem::JournalStalled,
         "diskless partitions reject records until the bucket responds, or they move to a broker \
@@ -55,6 +55,15 @@ const WARNINGS: [(BrokerProblem, &str); 7] = [
     (
         BrokerProblem::BalancerBlocked,
         "the balancer is blocked; see `tailwater cluster balancer`",
+    ),
+    (
+        BrokerProblem::ClockSkewed,
+        "the clock is over a minute from that of most nodes, so nothing expires there; correct it",
+    ),
+    (
+        BrokerProblem::ClockUnconfirmed,
+        "no majority of the nodes confirms the clock, so nothing expires there; check that most \
+         nodes are running and their clocks are synchronized",
     ),
     (
         BrokerProblem::BucketFailing,

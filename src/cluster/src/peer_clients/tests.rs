@@ -96,6 +96,7 @@ impl Peer {
             configured_voters: Vec::new(),
             storage: StorageSettings::new(None, false),
             former_ids: Vec::new(),
+            clock_ms: 0,
         }
     }
 }

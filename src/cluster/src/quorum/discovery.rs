@@ -242,6 +242,7 @@ mod tests {
         let empty = |node_id| PeerIdentity {
             storage: crate::StorageSettings::new(None, false),
             former_ids: Vec::new(),
+            clock_ms: 0,
             member: MemberId {
                 node_id,
                 directory: Uuid::nil(),

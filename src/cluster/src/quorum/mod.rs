@@ -256,6 +256,7 @@ impl Quorum {
         PeerIdentity {
             member: self.raft.id(),
             former_ids: self.former_ids(),
+            clock_ms: tailwater_shards::host_clock_ms(),
             storage: self.storage.clone(),
             cluster_id: self.cluster_id.get(),
             // A node with partition logs must not help to form a new cluster, which would delete

@@ -32,8 +32,8 @@ const REMOVED_PER_STEP_MAX: usize = 1_000;
 /// millisecond.
 const SCANNED_PER_STEP_MAX: usize = 4_000;
 
-/// The delay before a scan is retried while the disk is full.
-const DISK_FULL_RETRY_MS: i32 = 1_000;
+/// The delay before a scan is retried while the disk is full or the clock is not trusted.
+const POSTPONED_RETRY_MS: i32 = 1_000;
 
 /// The position of a scan over all offsets: after `topic` in `group`, or at the start of the group.
 #[derive(Debug, Clone)]
@@ -158,8 +158,8 @@ impl Groups {
     /// Removes expired offsets, and empty groups that have no remaining offsets.
     pub(crate) fn expire(&mut self, step: &mut Step<'_>) {
         self.retention_timer = None;
-        if step.inputs.is_disk_full {
-            return self.set_retention_timer(step, DISK_FULL_RETRY_MS.into());
+        if step.inputs.is_disk_full || !step.inputs.is_clock_trusted {
+            return self.set_retention_timer(step, POSTPONED_RETRY_MS.into());
         }
 
         let retention_ms = step.config.offsets_retention_ms;
@@ -242,7 +242,7 @@ impl Groups {
             step.timers.cancel(timer);
         }
         if step.inputs.is_disk_full {
-            let at = step.after_ms(DISK_FULL_RETRY_MS);
+            let at = step.after_ms(POSTPONED_RETRY_MS);
             self.deleted_topics_timer = Some(step.timers.set(at, Timer::DeletedTopics));
             return;
         }

@@ -19,6 +19,10 @@ pub enum BrokerProblem {
     BucketDetached,
     /// This broker is the controller, and its balancer needs an operator.
     BalancerBlocked,
+    /// The host's clock is far from that of most nodes, so nothing expires on this broker.
+    ClockSkewed,
+    /// No majority of the nodes has agreed on the time, so nothing expires on this broker.
+    ClockUnconfirmed,
     /// A diskless partition that this broker is to lead has not been loaded from the bucket.
     TakeoverPending,
     /// Diskless partitions of this broker reject records, because their journal cannot be stored.
@@ -44,6 +48,8 @@ impl BrokerProblem {
             Self::BucketConflict => "bucket_conflict",
             Self::BucketDetached => "bucket_detached",
             Self::BalancerBlocked => "balancer_blocked",
+            Self::ClockSkewed => "clock_skewed",
+            Self::ClockUnconfirmed => "clock_unconfirmed",
             Self::TakeoverPending => "takeover_pending",
             Self::JournalStalled => "journal_stalled",
         }

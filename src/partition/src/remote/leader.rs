@@ -20,7 +20,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{Counter, Instant, count, now, random_u64, wall_clock_ms};
+use tailwater_shards::{Counter, Instant, count, expiry_clock_ms, now, random_u64};
 use tailwater_storage::RemoteSummary;
 use tailwater_tiered::{Bucket, Manifest, ManifestKind, ManifestWriter, RemoteSegment};
 
@@ -272,7 +272,8 @@ impl LeaderTiering {
         } else {
             let retained_from = self.retained_from(writer.manifest()).await?;
             partition.check_version(self.version)?;
-            partition.log().advance_log_start(retained_from)?;
+            let limit = "retention.ms or retention.bytes in tiered storage";
+            partition.log().expire_before(retained_from, limit)?;
             if partition.log_start() > writer.manifest().log_start {
                 partition
                     .commit_manifest(writer, self.version, None, Vec::new())
@@ -307,8 +308,8 @@ impl LeaderTiering {
         let total_bytes = manifest.bytes() + partition.log().bytes_from(manifest.end_offset());
         let excess_bytes =
             u64::try_from(retention_bytes).map_or(0, |keep| total_bytes.saturating_sub(keep));
-        let expired_before_ms =
-            (retention_ms >= 0).then(|| wall_clock_ms().saturating_sub(retention_ms));
+        let now_ms = expiry_clock_ms().filter(|_| retention_ms >= 0);
+        let expired_before_ms = now_ms.map(|now_ms| now_ms.saturating_sub(retention_ms));
 
         // Wait until a pending DeleteRecords has reached the manifest, so that it can remove a
         // corrupt page first. A *page* is an object that lists older segments, and the manifest

@@ -51,7 +51,7 @@ mod reconcile;
 mod takeover;
 mod upload;
 
-use tailwater_shards::wall_clock_ms;
+use tailwater_shards::{is_clock_trusted, wall_clock_ms};
 use tailwater_storage::{
     CopyLag, EpochStart, LocalRetention, ReadError, RemoteSummary, StorageError, Timeline,
     UploadBacklog,
@@ -313,7 +313,12 @@ impl Partition {
 
         let topic = self.topic();
         LocalRetention {
-            ms: topic.config.local_retention_ms,
+            // A negative limit is never reached.
+            ms: if is_clock_trusted() {
+                topic.config.local_retention_ms
+            } else {
+                -1
+            },
             bytes: topic.config.local_retention_bytes,
         }
     }

@@ -16,6 +16,7 @@ use super::TieringError;
 use super::batch_headers::BatchHeaders;
 use crate::Partition;
 use crate::follower::NO_PRODUCER_EXPIRATION_MS;
+use crate::follower::effective_expiration_ms;
 use crate::producer_state::ProducerStates;
 
 impl Partition {
@@ -89,6 +90,7 @@ impl Partition {
 /// Applies the batches of `read` to `producers`.
 pub(super) async fn replay(producers: &mut ProducerStates, read: &Read, expiration_ms: i64) {
     let now_ms = wall_clock_ms();
+    let expiration_ms = effective_expiration_ms(expiration_ms);
     let mut work = YieldBudget::default();
     for head in BatchHeaders::new(read) {
         if let Some(batch) = BatchSummary::of(&head.header, &head.bytes) {

@@ -25,8 +25,8 @@ use futures_util::future::{FutureExt, LocalBoxFuture, join, join_all, select};
 use tailwater_broker::{Broker, BrokerMesh};
 use tailwater_metadata::MetadataImage;
 use tailwater_shards::{
-    Accepted, BUFFER_CACHE_BYTES_DEFAULT, Listener, Mesh, ShardId, set_buffer_cache_limit, shard,
-    spawn, timeout,
+    Accepted, BUFFER_CACHE_BYTES_DEFAULT, ClockState, Listener, Mesh, ShardId,
+    set_buffer_cache_limit, set_clock_state, shard, spawn, timeout,
 };
 
 use crate::config::advertised_brokers::kafka_uuid;
@@ -124,6 +124,11 @@ pub(super) struct StartedShards {
 impl ShardMain {
     /// Runs the main task of shard `me`, from startup until shutdown.
     pub(super) async fn run(context: Arc<ServerContext>, me: ShardId) {
+        // Let nothing expire on a cluster node until the other nodes have confirmed its clock.
+        if context.cluster.is_some() {
+            set_clock_state(ClockState::Unconfirmed);
+        }
+
         let mesh = Rc::new(context.mesh.take(me).expect("a shard runs once").attach());
         let ends = context.broker_mesh.take(me).expect("a shard runs once");
         let this = Rc::new(ShardMain {

@@ -13,7 +13,7 @@ use tailwater_cluster::Node;
 use tailwater_metadata::balancer::BalancerState;
 use tailwater_metadata::{MetadataImage, NO_LEADER};
 use tailwater_partition::ReplicationStats;
-use tailwater_shards::{ShardId, sleep};
+use tailwater_shards::{ShardId, clock_state, host_clock_ms, is_clock_trusted, now, sleep};
 
 use crate::NodeStatus;
 
@@ -78,6 +78,10 @@ pub struct ControllerGauges {
     pub balancer_moves: usize,
     /// On the active controller, whether the balancer needs an operator.
     pub is_balancer_blocked: bool,
+    /// Whether most nodes confirm the host's clock. Otherwise nothing expires on this node.
+    pub is_clock_trusted: bool,
+    /// How far the host's clock is ahead of the majority's time, if that time is known.
+    pub clock_skew_ms: Option<i64>,
 }
 
 impl ControllerGauges {
@@ -152,6 +156,11 @@ pub(crate) async fn publish_controller(status: &NodeStatus, broker: &Broker, nod
         gauges.balancer_moves = balancer.as_ref().map_or(0, |status| status.moves.len());
         gauges.is_balancer_blocked =
             balancer.is_some_and(|status| status.state == BalancerState::Blocked);
+
+        gauges.is_clock_trusted = is_clock_trusted();
+        let majority_time = clock_state().majority_time();
+        gauges.clock_skew_ms =
+            majority_time.map(|time| host_clock_ms().saturating_sub(time.unix_ms_at(now())));
 
         if let Ok(mut published) = status.gauges.controller.try_lock() {
             *published = gauges;

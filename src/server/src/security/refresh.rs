@@ -12,7 +12,7 @@ use tailwater_metadata::{MetadataError, Upsertion};
 use tailwater_security::http::HttpError;
 use tailwater_security::oauth::JwksError;
 use tailwater_security::{Account, Acl, Decoy, ITERATIONS_DEFAULT, Scram, Shape, random_bytes};
-use tailwater_shards::{Instant, now, sleep, spawn_blocking, spawn_blocking_io, wall_clock_ms};
+use tailwater_shards::{Instant, expiry_clock_ms, now, sleep, spawn_blocking, spawn_blocking_io};
 
 use super::ListenerSecurity;
 use crate::config::FirstUser;
@@ -305,7 +305,9 @@ async fn delete_expired_tokens(broker: &Broker, swept: &mut Instant) {
     }
 
     *swept = now();
-    let at = wall_clock_ms();
+    let Some(at) = expiry_clock_ms() else {
+        return;
+    };
     let mut tokens = image.security().tokens.values();
     if tokens.any(|token| token.has_expired(at))
         && let Err(error) = broker.sweep_tokens(at).await

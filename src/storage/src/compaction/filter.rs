@@ -51,8 +51,9 @@ pub(super) struct Filter {
     pub(super) map: OffsetMap,
     /// The offset map covers all records below this offset.
     pub(super) covered_upto: i64,
-    /// The time at which the pass began, as Unix time in ms.
-    pub(super) now_ms: i64,
+    /// The time at which the pass began, as Unix time in ms. If the clock is not trusted, it is
+    /// `None`, and delete horizons are neither set nor reached.
+    pub(super) now_ms: Option<i64>,
     pub(super) delete_retention_ms: i64,
     /// Whether tombstones and markers are kept even after their delete horizon.
     pub(super) keeps_expired: bool,
@@ -88,7 +89,7 @@ impl Filter {
     pub(super) fn new(
         map: OffsetMap,
         limits: Limits,
-        now_ms: i64,
+        now_ms: Option<i64>,
         delete_retention_ms: i64,
     ) -> Self {
         Self {
@@ -229,15 +230,11 @@ impl Filter {
         if scan.kept == 0 {
             return Ok(self.without_records(header));
         }
-        if scan.kept == self.is_retained.len() && !scan.starts_horizon {
+        let horizon = self.new_horizon().filter(|_| scan.starts_horizon);
+        if scan.kept == self.is_retained.len() && horizon.is_none() {
             return Ok(BatchRetention::Keep);
         }
 
-        let horizon = if scan.starts_horizon {
-            Some(self.now_ms.saturating_add(self.delete_retention_ms))
-        } else {
-            None
-        };
         let rewritten = self.rewrite(header, batch, horizon, yield_budget).await?;
         // The batch was just decoded successfully. If rewriting it fails anyway, keep it unchanged.
         Ok(rewritten.map_or(BatchRetention::Keep, BatchRetention::Rewritten))
@@ -288,21 +285,29 @@ impl Filter {
         }
 
         // This pass is the first to see the marker without records, so it sets the horizon.
+        let Some(horizon) = self.new_horizon() else {
+            return Ok(BatchRetention::Keep);
+        };
+
         // A marker batch has one record, which is retained.
         self.is_retained.clear();
         self.is_retained.push(true);
-        let horizon = self.now_ms.saturating_add(self.delete_retention_ms);
         let rewritten = self
             .rewrite(header, batch, Some(horizon), yield_budget)
             .await?;
         Ok(rewritten.map_or(BatchRetention::Keep, BatchRetention::Rewritten))
     }
 
+    /// Returns the delete horizon that this pass sets, in Unix ms.
+    fn new_horizon(&self) -> Option<i64> {
+        Some(self.now_ms?.saturating_add(self.delete_retention_ms))
+    }
+
     /// Returns whether the tombstones or the marker of a batch with a delete horizon may be
     /// removed.
     fn is_expired(&self, header: &BatchHeader) -> bool {
         // A batch with a delete horizon stores it in its base timestamp field.
-        self.now_ms >= header.base_timestamp && !self.keeps_expired
+        self.now_ms >= Some(header.base_timestamp) && !self.keeps_expired
     }
 
     /// Returns whether the batch is its producer's last, whose header preserves the producer's

@@ -40,7 +40,7 @@ use std::time::Duration;
 
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Semaphore;
-use tailwater_shards::{Counter, Task, count, dir, fatal, wall_clock_ms, yield_now};
+use tailwater_shards::{Counter, Task, count, dir, expiry_clock_ms, fatal, yield_now};
 
 pub(crate) use self::prefix::{CopiedPrefix, copy_below};
 use crate::background::pause;
@@ -274,7 +274,7 @@ async fn sweep_all(shared: &Rc<StorageShard>) {
 /// Returns the logs that are due for compaction, dirtiest first.
 async fn logs_due(shared: &StorageShard) -> Vec<TopicPartition> {
     let logs: Vec<Log> = shared.logs.borrow().values().cloned().collect();
-    let now_ms = wall_clock_ms();
+    let now_ms = expiry_clock_ms();
     let mut due = Vec::new();
     for chunk in logs.chunks(LOGS_PER_YIELD) {
         for log in chunk {

@@ -16,7 +16,7 @@
 use std::rc::Rc;
 
 use tailwater_record::Limits;
-use tailwater_shards::{random_u64, wall_clock_ms};
+use tailwater_shards::{expiry_clock_ms, random_u64};
 
 use super::filter::{BatchRetention, Filter};
 use super::new_segment::NewSegment;
@@ -93,7 +93,7 @@ pub(super) async fn clean(
     let loan = MemoryLoan::take(shared);
     loop {
         // Find the dirty range that may be compacted now.
-        let now_ms = wall_clock_ms();
+        let now_ms = expiry_clock_ms();
         let Some(compaction) = log.compaction() else {
             return Ok(());
         };

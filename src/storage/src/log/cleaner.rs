@@ -186,7 +186,7 @@ impl CleanerState {
         offsets: &LogOffsets,
         cleanable_end: i64,
         compaction: &Compaction,
-        now_ms: i64,
+        now_ms: Option<i64>,
     ) -> Option<DirtyStats> {
         let first_dirty = self.first_dirty(offsets);
 
@@ -203,7 +203,8 @@ impl CleanerState {
                 break;
             }
             dirty_bytes += segment.len;
-            overdue |= now_ms.saturating_sub(segment.created_ms) > compaction.lag_max_ms;
+            let age_ms = now_ms.map(|now_ms| now_ms.saturating_sub(segment.created_ms));
+            overdue |= age_ms > Some(compaction.lag_max_ms);
         }
 
         if dirty_bytes == 0 {
@@ -225,7 +226,7 @@ impl CleanerState {
         offsets: &LogOffsets,
         cleanable_end: i64,
         compaction: &Compaction,
-        now_ms: i64,
+        now_ms: Option<i64>,
     ) -> Vec<CleanSource> {
         let first_dirty = self.first_dirty(offsets);
 
@@ -259,6 +260,8 @@ impl CleanerState {
 }
 
 /// Returns whether the segment is too young to compact under `min.compaction.lag.ms`.
-fn is_young(segment: &Segment, compaction: &Compaction, now_ms: i64) -> bool {
-    compaction.lag_min_ms > 0 && segment.newest_ms() > now_ms.saturating_sub(compaction.lag_min_ms)
+fn is_young(segment: &Segment, compaction: &Compaction, now_ms: Option<i64>) -> bool {
+    // While the time is unknown, any segment may be young.
+    let age_ms = now_ms.map_or(0, |now_ms| now_ms.saturating_sub(segment.newest_ms()));
+    compaction.lag_min_ms > 0 && age_ms < compaction.lag_min_ms
 }

@@ -232,7 +232,7 @@ impl Log {
 impl Log {
     /// Returns the log start offset that `retention.ms` and `retention.bytes` call for. See
     /// [`retention::retained_from`].
-    pub(crate) fn retained_from(&self, now_ms: i64) -> i64 {
+    pub(crate) fn retained_from(&self, now_ms: Option<i64>) -> i64 {
         if self.has_remote_only_records() {
             // An expired local segment says nothing about the remote ones before it.
             return self.log_start();
@@ -247,6 +247,30 @@ impl Log {
         let segments = inner.segments.borrow();
         let config = inner.config.borrow();
         retention::retained_from(&segments, &inner.offsets, committed, &config, now_ms)
+    }
+
+    /// Advances the log start offset to `offset` on behalf of retention, and logs the deletion.
+    /// `limit` names the topic configuration that calls for it.
+    ///
+    /// # Errors
+    /// Fails like [`Log::advance_log_start`].
+    pub fn expire_before(&self, offset: i64, limit: &'static str) -> Result<(), StorageError> {
+        let from = self.log_start();
+        self.advance_log_start(offset)?;
+
+        // The target is that of state changes, whose rate is limited.
+        let to = self.log_start();
+        if to > from {
+            tracing::info!(
+                target: "tailwater::state",
+                partition = %self.topic_partition(),
+                from,
+                to,
+                reason = limit,
+                "records deleted by retention"
+            );
+        }
+        Ok(())
     }
 
     /// Returns the offset below which all records are durable and, in a replica, committed.
@@ -424,7 +448,7 @@ impl Log {
     }
 
     /// Returns the compaction backlog, or `None` if there is nothing to compact.
-    pub(crate) fn dirty_stats(&self, now_ms: i64) -> Option<DirtyStats> {
+    pub(crate) fn dirty_stats(&self, now_ms: Option<i64>) -> Option<DirtyStats> {
         let compaction = self.compaction()?;
         let end = self.cleanable_end();
         let segments = self.inner.segments.borrow();
@@ -435,7 +459,7 @@ impl Log {
     }
 
     /// Returns the segments that may be compacted now, starting with the log's first segment.
-    pub(crate) fn clean_sources(&self, now_ms: i64) -> Vec<CleanSource> {
+    pub(crate) fn clean_sources(&self, now_ms: Option<i64>) -> Vec<CleanSource> {
         let Some(compaction) = self.compaction() else {
             return Vec::new();
         };

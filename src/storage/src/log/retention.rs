@@ -26,13 +26,14 @@ fn age(now_ms: i64, newest_ms: i64) -> i64 {
 /// Returns the log start offset that `retention.ms` and `retention.bytes` call for. This is the
 /// current log start offset if nothing has expired or `cleanup.policy` lacks `delete`. Only whole
 /// segments expire, and only if they have records, all of which are below the offset `committed`.
-/// If the active segment has expired too, the result is the log end offset.
+/// If the active segment has expired too, the result is the log end offset. Without `now_ms`, no
+/// segment expires by its age.
 pub(super) fn retained_from(
     segments: &SegmentList,
     offsets: &LogOffsets,
     committed: i64,
     config: &LogConfig,
-    now_ms: i64,
+    now_ms: Option<i64>,
 ) -> i64 {
     let mut from = offsets.start();
     if !config.delete {
@@ -43,8 +44,8 @@ pub(super) fn retained_from(
     // limit means unlimited.
     let mut bytes = segments.bytes();
     for BoundedSegment { segment, end } in segments.with_ends(offsets.end()) {
-        let too_old =
-            config.retention_ms >= 0 && age(now_ms, segment.newest_ms()) > config.retention_ms;
+        let age_ms = now_ms.map(|now_ms| age(now_ms, segment.newest_ms()));
+        let too_old = config.retention_ms >= 0 && age_ms > Some(config.retention_ms);
         // The size limit never deletes the active segment, nor brings the log below the limit.
         let is_active = end == offsets.end();
         let too_large = u64::try_from(config.retention_bytes)

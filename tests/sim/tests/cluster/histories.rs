@@ -22,6 +22,14 @@ fn same_seed_gives_the_same_history() {
 
 #[test]
 #[ignore = "takes minutes; run by `.ci/nightly mutants`"]
+fn node_that_trusts_its_clock_loses_records() {
+    let bug = Some(Mutant::HostClockTrusted);
+    let mut reports = (1..60).filter_map(|seed| run_history(seed, Features::default(), bug).err());
+    assert!(reports.any(|report| report.contains("nothing is lost")));
+}
+
+#[test]
+#[ignore = "takes minutes; run by `.ci/nightly mutants`"]
 fn share_group_mutants_violate_each_property() {
     for (bug, violation) in [
         (

@@ -7,6 +7,7 @@
 
 mod availability;
 mod balancing;
+mod clocks;
 mod coordinators;
 mod damaged_nodes;
 mod failures;

@@ -6,8 +6,8 @@ use std::panic::catch_unwind;
 use tailwater_shards::mutant::{self, Mutant};
 
 use crate::{
-    coordinators, damaged_nodes, isr, log_divergence, nodes, shards, share_groups, wal_bypass,
-    write_caching,
+    clocks, coordinators, damaged_nodes, isr, log_divergence, nodes, shards, share_groups,
+    wal_bypass, write_caching,
 };
 
 /// Requires that a scenario, which passes as a test of its own, fails when `bug` is injected: with
@@ -140,6 +140,33 @@ fn rule_8_retention() {
         log_divergence::retention_does_not_pass_the_high_watermark,
         "an uncommitted record is retained",
     );
+    for scenario in [
+        clocks::skewed_node_expires_nothing_in_any_role,
+        clocks::jump_between_two_comparisons_expires_nothing,
+        clocks::clock_that_is_wrong_from_startup_expires_nothing,
+    ] {
+        assert_caught(Mutant::HostClockTrusted, scenario, "the records are kept");
+    }
+    for (scenario, message) in [
+        (
+            clocks::skewed_coordinator_keeps_offsets as fn(),
+            "the offset is kept",
+        ),
+        (
+            clocks::skewed_coordinator_keeps_transactional_ids,
+            "the transactional ID is kept",
+        ),
+        (
+            clocks::skewed_leader_remembers_producers,
+            "the retry is a duplicate",
+        ),
+        (
+            clocks::skewed_node_keeps_tombstones,
+            "the tombstone is kept",
+        ),
+    ] {
+        assert_caught(Mutant::HostClockTrusted, scenario, message);
+    }
 }
 
 #[test]

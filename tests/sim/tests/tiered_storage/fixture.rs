@@ -134,6 +134,11 @@ impl Tiered {
             let behind_ms = self.sim.wall_clock_ms() - self.machine(node).wall_clock_ms();
             self.set_clock_offset_ms(node, behind_ms);
         }
+
+        // The nodes of a cluster believe their clocks once they have compared them.
+        if self.node_ids().len() > 1 {
+            self.run_for(ms(2_500));
+        }
     }
 
     /// Returns the sorted names of the objects of [`TOPIC`]'s partitions.

@@ -82,6 +82,20 @@ fn retention_by_time_deletes_only_expired_remote_segments() {
 }
 
 #[test]
+fn leader_whose_clock_is_far_ahead_deletes_no_remote_segments() {
+    let mut tiered = Tiered::cluster();
+    tiered.create(&[WHOLE_SEGMENTS]);
+    tiered.write_segments(8);
+    tiered.wait_until_offloaded();
+
+    let leader = tiered.wait_for_leader(crate::fixture::TOPIC, 0, &[]);
+    tiered.set_clock_offset_ms(leader, 8 * 86_400_000);
+    tiered.run_for(ms(5_000));
+    assert_eq!(tiered.manifest().unwrap().log_start, 0);
+    tiered.check_log();
+}
+
+#[test]
 fn delete_records_during_an_outage_is_durable_and_reaches_the_bucket() {
     on_both(|tiered| {
         tiered.bucket.inject(BucketFault::Down);

@@ -7,11 +7,13 @@
 //! | `workload` | the clients, and the properties that they check at once |
 //! | `ledger` | what the clients were acknowledged and shown |
 //! | `nemesis` | the faults |
+//! | `clocks` | the clocks that are far off |
 //! | `operations` | the faults of operators and clouds, and their properties |
 //! | `disks` | the disks that fill, and the property that every partition becomes writable |
 //! | `placements` | the moves of partitions between shards |
 //! | `verify` | the properties that are checked at the end |
 
+mod clocks;
 mod disks;
 mod ledger;
 mod nemesis;
@@ -118,6 +120,8 @@ struct Run {
     ledger: Rc<RefCell<Ledger>>,
     /// The node whose disk was corrupted or wiped.
     damaged: Option<i32>,
+    /// The node whose clock is far off at times.
+    skewed: Option<i32>,
     /// An earlier copy of all disks, if one was made.
     snapshots: Vec<DiskBackup>,
     /// Present while the history moves partitions between shards.
@@ -186,6 +190,7 @@ impl Run {
             rng,
             ledger: Rc::default(),
             damaged: None,
+            skewed: None,
             snapshots: Vec::new(),
             placements,
         }

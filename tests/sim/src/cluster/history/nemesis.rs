@@ -41,6 +41,8 @@ enum Fault {
     Corrupt,
     Wipe,
     ClockOffset,
+    /// A clock is wrong by more than the topics' retention, for a moment or until the repairs.
+    ClockSkew,
     ReadError,
     RemoveSegment,
     /// A node is started from an earlier copy of its disk.
@@ -54,7 +56,7 @@ enum Fault {
     ChangeVoters,
 }
 
-const FAULTS: [Fault; 32] = {
+const FAULTS: [Fault; 33] = {
     use Fault::*;
     [
         Kill,
@@ -80,6 +82,7 @@ const FAULTS: [Fault; 32] = {
         Corrupt,
         Wipe,
         ClockOffset,
+        ClockSkew,
         ReadError,
         RemoveSegment,
         RestoreDisk,
@@ -218,6 +221,7 @@ impl Run {
             Fault::LongRoundTrips => self.lengthen_round_trips(node),
             Fault::LongAbsence => self.stay_away(node),
             Fault::ChangeVoters => self.change_voters(node),
+            Fault::ClockSkew => self.skew_clock(node),
             Fault::ClockOffset => cluster
                 .set_clock_offset_ms(node, self.rng.pick(&[-3_600_000, -2_000, 2_000, 3_600_000])),
         }
@@ -287,6 +291,7 @@ impl Run {
     }
 
     pub(super) fn repair_all(&mut self) {
+        self.correct_skewed_clock();
         self.repair_network();
         self.cluster.node_ids().for_each(|node| self.repair(node));
     }
