@@ -25,6 +25,20 @@ impl Partition {
         bucket: &Bucket,
         should_list: bool,
     ) -> Result<(), TieringError> {
+        self.adopt_new_manifest(bucket, should_list).await?;
+
+        // Do this without a new manifest too, because a segment can be deleted only after its
+        // fsync, which may come later.
+        let now_ms = wall_clock_ms();
+        let log = self.log();
+        Ok(log.apply_local_retention(KEEP_NOTHING, now_ms).await?)
+    }
+
+    async fn adopt_new_manifest(
+        &self,
+        bucket: &Bucket,
+        should_list: bool,
+    ) -> Result<(), TieringError> {
         let version = self.version();
         let recorded = self.remote_summary().unwrap_or_default();
 
@@ -56,8 +70,7 @@ impl Partition {
         log.set_remote(summary_of(&manifest));
 
         // Close the active segment too, so that the next manifest can release it.
-        let now_ms = wall_clock_ms();
-        log.roll_for_upload(0, KEEP_NOTHING, now_ms);
-        Ok(log.apply_local_retention(KEEP_NOTHING, now_ms).await?)
+        log.roll_for_upload(0, KEEP_NOTHING, wall_clock_ms());
+        Ok(())
     }
 }
