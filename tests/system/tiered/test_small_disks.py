@@ -44,5 +44,6 @@ def test_local_copies_are_evicted_before_a_write_is_rejected(deployment, mode, m
         for node in nodes:
             assert node.metric("tailwater_requests_rejected_total", reason="disk_full") == 0
         assert sum(node.metric("tailwater_remote_evicted_bytes_total") for node in nodes) > DISK_BYTES
+        deployment.leader("events", 0).wait_for_log("disk space is low")
         events.check()
         local.check()

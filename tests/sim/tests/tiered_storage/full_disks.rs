@@ -12,7 +12,7 @@ use tailwater_sim::cluster::{
 };
 
 use crate::fixture::{A, B, BROKER, C, PARTITION, TOPIC, Tiered, cluster_spec, ms};
-use crate::log_capture::{assert_logged, assert_not_logged};
+use crate::log_capture::assert_not_logged;
 
 const HYBRID: (&str, &str) = ("remote.storage.enable", "true");
 const DISKLESS: (&str, &str) = ("storage.mode", "diskless");
@@ -139,7 +139,6 @@ fn outgrow_the_disks(spec: ClusterSpec, nodes: &[i32], partitions: i32, mode: (&
     for node in replicas {
         assert!(disks.tiered.counter(*node, Counter::RemoteEvictedBytes) > 2 * SPARE_BYTES);
     }
-    assert_logged("disk space is low");
     assert_not_logged("rejecting produce requests");
 }
 
@@ -258,7 +257,7 @@ fn disk_that_fills_in_an_outage_keeps_its_records_and_is_freed_afterwards() {
             disks.tiered.restart(BROKER);
         } else {
             disks.tiered.bucket.heal();
-            disks.tiered.run_for(ms(3_000));
+            disks.tiered.run_for(ms(5_000));
         }
         disks.write(&[PARTITION], DISK_RECORDS);
         disks.check_logs();

@@ -36,7 +36,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(50);
 /// The longest pause while requests are pending.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// The longest pause while the disk is full.
-const FULL_DISK_PAUSE_MAX: Duration = Duration::from_secs(2);
+const FULL_DISK_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long appends wait for an eviction while no round makes progress.
 const STALL_MAX: Duration = Duration::from_secs(10);
 /// How long appends wait for the file system to free the last segments that were deleted.
