@@ -28,6 +28,7 @@ use kafka_protocol::protocol::Request;
 use tailwater_security::Operation;
 
 use crate::client::{text, topic_name};
+use crate::pipeline::Recipient;
 use crate::retry::retry;
 use crate::{Client, Error, Runtime, TopicPartition};
 
@@ -309,13 +310,29 @@ impl<R: Runtime> Client<R> {
                 .with_resource_name(text(name))
                 .with_configuration_keys(key.map(|key| vec![text(key)]))
         };
-        let request = |_| {
+        let request = |names: &[&str]| {
             DescribeConfigsRequest::default().with_resources(names.iter().map(resource).collect())
         };
-        let response = retry!(self, |client| client.request_any(4, request).await);
+
+        // Split a long list, so that each response stays small.
+        const RESOURCES_PER_REQUEST: usize = 100;
+        let responses = if names.len() <= RESOURCES_PER_REQUEST {
+            vec![
+                retry!(self, |client| client
+                    .request_any(4, |_| request(names))
+                    .await)
+                .await?,
+            ]
+        } else {
+            let mut requests = Vec::new();
+            for names in names.chunks(RESOURCES_PER_REQUEST) {
+                requests.push((Recipient::Any, request(names)));
+            }
+            retry!(self, |client| client.pipeline(4, &requests).await).await?
+        };
 
         let mut all = Configs::new();
-        for found in response.await?.results {
+        for found in responses.into_iter().flat_map(|response| response.results) {
             let name = found.resource_name.to_string();
             let checked = Error::check(found.error_code, found.error_message.as_deref(), || {
                 format!("describing configurations of {}", key.unwrap_or(&name))

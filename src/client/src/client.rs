@@ -8,7 +8,7 @@
 //! A `request_*` method makes one attempt. Callers wrap it in `retry!`, which invalidates the cache
 //! after a retriable error, and tries again with backoff until [`Config::timeout`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,19 +16,24 @@ use std::time::Duration;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::{
-    BrokerId, FindCoordinatorRequest, ListOffsetsRequest, MetadataRequest, TopicName,
+    ApiKey, BrokerId, FindCoordinatorRequest, ListOffsetsRequest, MetadataRequest, TopicName,
 };
 use kafka_protocol::protocol::{Request, StrBytes};
 use tailwater_security::{Operation, ResourceType};
 
 use crate::cluster::{Cluster, Topic};
 use crate::error::reserved_name_hint;
+use crate::pipeline::Recipient;
 use crate::retry::retry;
 use crate::{AclHosts, Address, Config, Connection, Error, ErrorCode, Runtime, TopicPartition};
 
 /// The error code for a partition without a leader.
 const LEADER_NOT_AVAILABLE: i16 = 5;
 const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
+
+/// The highest ListOffsets version that is used, and the most partitions in one such request.
+const LIST_OFFSETS_VERSION: i16 = 7;
+const LOOKUPS_PER_REQUEST: usize = 2_000;
 
 /// A position in a partition: its start, its end, or a timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -132,6 +137,33 @@ pub(crate) fn metadata_request(
         .with_topics(topics.map(|topics| topics.iter().map(requested).collect()))
         // Versions before 4 cannot disable auto-creation.
         .with_allow_auto_topic_creation(may_create || version < 4)
+}
+
+/// Builds a consumer's ListOffsets request.
+fn list_offsets_request(
+    lookups: &[&OffsetLookup],
+    reads_committed: bool,
+    version: i16,
+) -> ListOffsetsRequest {
+    let mut by_topic: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+    for lookup in lookups {
+        let partition = ListOffsetsPartition::default()
+            .with_partition_index(lookup.partition)
+            .with_timestamp(lookup.query.timestamp());
+        by_topic.entry(&lookup.topic).or_default().push(partition);
+    }
+    let topics = by_topic.into_iter().map(|(topic, partitions)| {
+        ListOffsetsTopic::default()
+            .with_name(topic_name(topic))
+            .with_partitions(partitions)
+    });
+
+    // Replica ID -1 identifies a consumer. Isolation level 1 is `read_committed`, and the field
+    // exists only from version 2 on.
+    ListOffsetsRequest::default()
+        .with_replica_id(BrokerId(-1))
+        .with_isolation_level(i8::from(reads_committed && version >= 2))
+        .with_topics(topics.collect())
 }
 
 impl<R: Runtime> Client<R> {
@@ -281,6 +313,11 @@ impl<R: Runtime> Client<R> {
         connection.ok_or(Error::UnknownBroker(id))
     }
 
+    /// Returns the connection on which a request to any broker awaits its response.
+    pub(crate) fn awaited_bootstrap_connection(&mut self) -> &mut Connection<R::Stream> {
+        self.bootstrap.as_mut().expect("a request was sent")
+    }
+
     /// Connects to broker `id` if necessary, and hands the connection over to the caller.
     pub(crate) async fn take_connection(
         &mut self,
@@ -374,7 +411,10 @@ impl<R: Runtime> Client<R> {
 
     /// Drops the connections if `response` is an error, because a late response would be mistaken
     /// for the response to a later request.
-    fn invalidate_on_error<T>(&mut self, response: Result<T, Error>) -> Result<T, Error> {
+    pub(crate) fn invalidate_on_error<T>(
+        &mut self,
+        response: Result<T, Error>,
+    ) -> Result<T, Error> {
         if let Err(error) = &response {
             self.invalidate(error);
         }
@@ -467,7 +507,14 @@ impl<R: Runtime> Client<R> {
         let mut cluster = retry!(self, |client| client.metadata(topics, false).await).await?;
         // Remove fenced brokers if the caller wants only the list of brokers. Tailwater keeps a
         // fenced broker in its metadata for a few more seconds.
-        if topics.is_some_and(<[_]>::is_empty) && cluster.brokers.len() > 1 {
+        // Only DescribeCluster version 2 names fenced brokers.
+        let names_fenced = |connection: &Connection<R::Stream>| {
+            connection.supports_api(ApiKey::DescribeCluster as i16, 2)
+        };
+        if topics.is_some_and(<[_]>::is_empty)
+            && cluster.brokers.len() > 1
+            && self.bootstrap.as_ref().is_some_and(names_fenced)
+        {
             let fenced = Box::pin(self.fenced_brokers()).await.unwrap_or_default();
             cluster.brokers.retain(|id, _| !fenced.contains_key(id));
         }
@@ -575,6 +622,15 @@ impl<R: Runtime> Client<R> {
         }
     }
 
+    /// Caches the metadata of several topics with one request, instead of one for each lookup.
+    pub(crate) async fn load_topics(&mut self, mut names: BTreeSet<&str>) -> Result<(), Error> {
+        names.retain(|name| !self.cluster.topics.contains_key(*name));
+        if names.len() > 1 {
+            self.metadata(Some(&Vec::from_iter(names)), false).await?;
+        }
+        Ok(())
+    }
+
     /// Returns the ID of a partition's leader.
     pub(crate) async fn leader(&mut self, topic: &str, partition: i32) -> Result<i32, Error> {
         let known = self.topic(topic).await?;
@@ -590,7 +646,7 @@ impl<R: Runtime> Client<R> {
             .expect("leader was checked above"))
     }
 
-    /// Resolves positions to offsets, with one ListOffsets request per leader. Each partition may
+    /// Resolves positions to offsets, with concurrent requests to the leaders. Each partition may
     /// appear only once. An offset is `None` if no record is at or after the timestamp.
     ///
     /// # Errors
@@ -689,44 +745,37 @@ impl<R: Runtime> Client<R> {
         &mut self,
         requested: &[OffsetLookup],
     ) -> Result<BTreeMap<TopicPartition, i64>, Error> {
+        let mut names = BTreeSet::new();
+        for lookup in requested {
+            names.insert(&*lookup.topic);
+        }
+        self.load_topics(names).await?;
+
         // Group the queries by leader and isolation level, because a request has only one level.
-        let mut by_leader: BTreeMap<_, BTreeMap<&Arc<str>, Vec<ListOffsetsPartition>>> =
-            BTreeMap::new();
-        for OffsetLookup {
-            topic,
-            partition,
-            query: position,
-        } in requested
-        {
-            let leader = self.leader(topic, *partition).await?;
-            let query = ListOffsetsPartition::default()
-                .with_partition_index(*partition)
-                .with_timestamp(position.timestamp());
+        let mut by_leader: BTreeMap<_, Vec<&OffsetLookup>> = BTreeMap::new();
+        for lookup in requested {
+            let leader = self.leader(&lookup.topic, lookup.partition).await?;
             let reads_committed =
-                !self.config.reads_uncommitted && *position != OffsetQuery::HighWatermark;
-            let topics = by_leader.entry((leader, reads_committed)).or_default();
-            topics.entry(topic).or_default().push(query);
+                !self.config.reads_uncommitted && lookup.query != OffsetQuery::HighWatermark;
+            let lookups = by_leader.entry((leader, reads_committed)).or_default();
+            lookups.push(lookup);
+        }
+
+        let mut requests = Vec::new();
+        for ((leader, reads_committed), lookups) in by_leader {
+            let recipient = Recipient::Node(leader);
+            let version = self
+                .version_at::<ListOffsetsRequest>(recipient, LIST_OFFSETS_VERSION)
+                .await?;
+            for lookups in lookups.chunks(LOOKUPS_PER_REQUEST) {
+                let request = list_offsets_request(lookups, reads_committed, version);
+                requests.push((recipient, request));
+            }
         }
 
         let mut found = BTreeMap::new();
-        for ((leader, reads_committed), topics) in by_leader {
-            let topics = topics.into_iter().map(|(topic, partitions)| {
-                ListOffsetsTopic::default()
-                    .with_name(topic_name(topic))
-                    .with_partitions(partitions)
-            });
-            let topics: Vec<_> = topics.collect();
-
-            // Replica ID -1 identifies a consumer. Isolation level 1 is `read_committed`, and the
-            // field exists only from version 2 on.
-            let request = |version| {
-                ListOffsetsRequest::default()
-                    .with_replica_id(BrokerId(-1))
-                    .with_isolation_level(i8::from(reads_committed && version >= 2))
-                    .with_topics(topics.clone())
-            };
-
-            for topic in self.request_node(leader, 7, request).await?.topics {
+        for response in self.pipeline(LIST_OFFSETS_VERSION, &requests).await? {
+            for topic in response.topics {
                 let name: Arc<str> = Arc::from(&*topic.name.0);
                 for partition in topic.partitions {
                     let index = partition.partition_index;

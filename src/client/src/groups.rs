@@ -25,6 +25,7 @@ use tailwater_security::Operation;
 use tailwater_wire::holdings::{self, Holding};
 
 use crate::client::{text, topic_name};
+use crate::pipeline::Recipient;
 use crate::replicas::indexes_by_topic;
 use crate::retry::retry;
 use crate::{Client, Error, ErrorCode, OffsetLookup, OffsetQuery, Runtime, TopicPartition};
@@ -42,6 +43,8 @@ pub struct Listed {
     /// The group type, `classic`, `consumer`, `share` or `streams`. An empty string from old
     /// brokers.
     pub kind: String,
+    /// The ID of the broker that listed the group, and that serves its requests.
+    pub coordinator: i32,
     /// The principals to which the group is charged, its owner first. Only
     /// [`Client::list_groups_with_holdings`] reports them.
     pub holdings: Vec<Holding>,
@@ -141,7 +144,7 @@ pub(crate) fn partitions_of(topic: &str, indexes: Vec<i32>) -> Vec<TopicPartitio
 /// Returns whether a request has failed because it is for another type of group, such as
 /// ConsumerGroupDescribe for a share group. A missing group, and a broker that lacks the API, give
 /// the same result.
-fn is_other_kind<T>(result: &Result<T, Error>) -> bool {
+pub(crate) fn is_other_kind<T>(result: &Result<T, Error>) -> bool {
     result.as_ref().is_err_and(|error| {
         matches!(error, Error::Unsupported { .. })
             || matches!(
@@ -176,9 +179,14 @@ impl<R: Runtime> Client<R> {
         request: &ListGroupsRequest,
     ) -> Result<Vec<Listed>, Error> {
         let brokers = self.brokers().await?;
+        let mut requests = Vec::new();
+        for node in &brokers {
+            requests.push((Recipient::Node(*node), request.clone()));
+        }
+        let responses = self.pipeline(5, &requests).await?;
+
         let mut all = Vec::new();
-        for node in brokers {
-            let response = self.request_node(node, 5, |_| request.clone()).await?;
+        for (node, response) in brokers.into_iter().zip(responses) {
             Error::check(response.error_code, None, || {
                 format!("listing groups of broker {node}")
             })?;
@@ -186,6 +194,7 @@ impl<R: Runtime> Client<R> {
                 group: group.group_id.0.to_string(),
                 state: group.group_state.to_string(),
                 kind: group.group_type.to_string(),
+                coordinator: node,
                 holdings: holdings::decode(&group.unknown_tagged_fields),
             }));
         }
@@ -357,10 +366,7 @@ impl<R: Runtime> Client<R> {
 
     /// Like [`Self::commits`]. If `stable` lists partitions, returns only their offsets, and waits
     /// until no open transaction is about to change those offsets (KIP-447).
-    ///
-    /// # Errors
-    /// Fails if the user is not authorized, or the offsets do not become stable in time.
-    pub async fn fetch_commits(
+    async fn fetch_commits(
         &mut self,
         group: &str,
         stable: Option<&[TopicPartition]>,
