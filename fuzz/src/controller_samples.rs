@@ -328,6 +328,9 @@ fn mirrors() -> Vec<Step> {
         }),
         request(MirrorRequest::EndPromotions(vec![(topic_id, Vec::new())])),
         request(MirrorRequest::Delete(topic_id)),
+        request(tailwater_metadata::request::MirrorBatchRequest {
+            requests: vec![MirrorRequest::RaiseEpochs(vec![epoch])],
+        }),
     ]
 }
 

@@ -474,6 +474,8 @@ mutant! {
     FrozenTopicWritable,
     /// Injected bug (links): a synced group offset exceeds the mirror's high watermark.
     SyncedOffsetNotClamped,
+    /// Injected bug (links): group offsets are synced before the mirrors have the groups' outputs.
+    OffsetsSyncedBeforeOutputs,
     /// Injected bug (share groups): an acknowledgement succeeds before it is committed.
     ShareAckBeforeCommit,
     /// Injected bug (share groups): a leader delivers records after its lease has expired.

@@ -122,6 +122,10 @@ pub(crate) enum LinkError {
     Group { group: String, error: GroupError },
     #[error("group {0} has active local members, so its offsets are not synced from the source")]
     GroupInUse(String),
+    #[error("{0}")]
+    OffsetsWait(String),
+    #[error("too many commands are syncing the link")]
+    TooManySyncs,
     #[error("{}", .0.log_message())]
     Local(BrokerError),
 }

@@ -17,12 +17,13 @@
 //! - No request modifies the source.
 //! - A fetch only starts from an offset that is durable locally.
 //! - A batch is appended only after `validate` has accepted it.
+//! - A group's offset is committed only after the mirrors have what the source had at that commit.
 //! - Data that the source has lost is removed only with `on.source.loss=follow`. Even then, records
 //!   are removed only in response to a leader whose epoch is at least the highest seen so far, and
 //!   a topic only if every source broker confirms its deletion.
 
 mod acl_scope;
-
+mod concurrency;
 mod error;
 mod failure;
 mod fetch_state;
@@ -31,6 +32,7 @@ mod loops;
 mod metadata_sync;
 mod offsets;
 mod rate_limiter;
+mod requested_syncs;
 mod rounds;
 mod security_sync;
 mod service;

@@ -30,13 +30,15 @@ use tailwater_client::kafka_protocol::messages::ApiKey;
 use tailwater_client::{Client, Cluster, ConfigEntry, Error, OffsetLookup, OffsetQuery, Topic};
 use tailwater_client_shards::OnShard;
 use tailwater_metadata::link::{
-    FROZEN_CONFIG, HISTORY_CONFIG, SOURCE_CONFIG, SourceConflict, has_failed_over, is_local_config,
+    FROZEN_CONFIG, HISTORY_CONFIG, LinkConfig, SOURCE_CONFIG, SourceConflict, has_failed_over,
+    is_local_config,
 };
 use tailwater_metadata::request::MirrorRequest;
 use tailwater_metadata::{Handover, MetadataImage, Origin, Phase, SourceTopic, error_code};
 use tailwater_security::is_reserved_topic;
 use tailwater_shards::{Instant, now, yield_now};
 
+use crate::concurrency::run_concurrently;
 use crate::error::LinkError;
 use crate::loops::LoopDetector;
 use crate::shard::ShardLink;
@@ -53,8 +55,8 @@ const RETAIN_ALL_CONFIGS: [(&str, &str); 3] = [
     ("retention.ms", "-1"),
 ];
 
-/// The number of topics per DescribeConfigs request.
-const DESCRIBE_CONFIGS_BATCH: usize = 100;
+/// The number of topics whose configurations are read together, and held in memory.
+const DESCRIBE_CONFIGS_BATCH: usize = 1_000;
 
 /// The interval of a paused link's empty rounds.
 const PAUSED_INTERVAL: Duration = Duration::from_secs(60);
@@ -199,11 +201,8 @@ impl MetadataSync<'_> {
         }
         self.report.source_cluster_id.clone_from(&cluster.id);
 
-        // The services' topics are internal too, but a link can select them by name.
-        cluster.topics.retain(|name, topic| {
-            self.source.link.mirror_name(name).is_some()
-                && (!topic.is_internal || is_reserved_topic(name))
-        });
+        let config = &self.source.link;
+        cluster.topics.retain(|_, topic| is_selected(config, topic));
 
         if !self.link.broker.manages_links() {
             self.publish_routes(&cluster, Some(requested_at));
@@ -239,12 +238,21 @@ impl MetadataSync<'_> {
         let image = self.link.broker.image();
 
         // Delete the mirrors whose source topic is gone.
+        let mut unlisted = Vec::new();
         for topic in image.topics_of_link(&link.name) {
-            if config.selects(&topic.name) {
-                let checked = self.delete_if_removed(client, cluster, topic).await;
-                self.record_problem(&topic.name, checked);
+            if config.selects(&topic.name)
+                && let Some(origin) = topic.followed()
+            {
+                let source_name = config.prefixes.source_name(&topic.name);
+                let listed = cluster.topics.get(&*source_name);
+                if let Err(problem) = check_cluster(origin, cluster) {
+                    self.record_problem(&topic.name, Err(problem));
+                } else if !listed.is_some_and(|at_source| origin.is_topic(at_source.id)) {
+                    unlisted.push((&**topic, origin));
+                }
             }
         }
+        Box::pin(self.delete_if_removed(client, cluster, unlisted)).await;
 
         // Create or update the mirrors of the other topics.
         let names: Vec<&str> = cluster
@@ -262,15 +270,16 @@ impl MetadataSync<'_> {
         let loops = LoopDetector::new(&image, &link.name, config);
         for names in names.chunks(DESCRIBE_CONFIGS_BATCH) {
             let mut promoted = Vec::new();
+            let mut changes = Vec::new();
             for (name, configs) in client.configs_of(names).await? {
                 let Some(topic) = cluster.topics.get(&*name) else {
                     continue;
                 };
                 let name = self.local_name(&name);
                 let relation = self.relation(&image, topic, &configs);
-                let synced = match loops.would_close_loop(&name, topic, &configs) {
-                    Ok(false) => self.sync_mirror(cluster, topic, configs).await,
-                    outcome => outcome.map(drop),
+                let planned = match loops.would_close_loop(&name, topic, &configs) {
+                    Ok(false) => self.plan_mirror(cluster, topic, configs),
+                    outcome => outcome.map(|_| None),
                 };
                 match relation {
                     Relation::Ordinary => {}
@@ -283,9 +292,14 @@ impl MetadataSync<'_> {
                     Relation::FailedOver(handovers) => promoted.push((topic, handovers)),
                     Relation::Unreversed => unreversed.push(name.as_str().into()),
                 }
-                self.record_problem(&name, synced);
+                match planned {
+                    Ok(Some(request)) => changes.push((name.into(), request)),
+                    Ok(None) => {}
+                    Err(problem) => self.record_problem(&name, Err(problem)),
+                }
                 yield_now().await;
             }
+            self.change_mirrors(changes).await;
             if let Err(error) = Box::pin(self.note_later_records(client, &promoted)).await {
                 self.report.notes.push(format!(
                     "cannot check the source for records after the promotion: {error}"
@@ -373,13 +387,7 @@ impl MetadataSync<'_> {
     /// Returns whether the source topic with these `configs` is itself a mirror of a topic in this
     /// cluster.
     fn mirrors_this_cluster(&self, configs: &Result<Vec<ConfigEntry>, Error>) -> bool {
-        let origin = configs
-            .iter()
-            .flatten()
-            .find(|entry| entry.name == SOURCE_CONFIG);
-        origin
-            .and_then(|entry| entry.value.as_deref()?.rsplit_once('/'))
-            .is_some_and(|(cluster_id, _)| cluster_id == self.link.local_cluster_id)
+        mirrors_cluster(configs, &self.link.local_cluster_id)
     }
 
     /// Warns of each of `topics` that the source has failed to mirror for longer than a switchover
@@ -475,71 +483,81 @@ impl MetadataSync<'_> {
         self.link.shared.routes.store(Some(Arc::new(routes)));
     }
 
-    /// Deletes a mirror topic if its source topic has been deleted. A topic is also missing from a
-    /// listing if the user has lost permission or the broker's metadata is stale, so every source
-    /// broker is queried for the topic by name.
-    async fn delete_if_removed(
-        &self,
-        client: &mut Client<OnShard>,
-        cluster: &Cluster,
-        topic: &tailwater_metadata::Topic,
-    ) -> Result<(), LinkError> {
-        let Some(origin) = topic.followed() else {
-            return Ok(());
-        };
-        check_cluster(origin, cluster)?;
-
-        let source_name = self.source.link.prefixes.source_name(&topic.name);
-        if cluster
-            .topics
-            .get(&*source_name)
-            .is_some_and(|at_source| origin.is_topic(at_source.id))
-        {
-            return Ok(());
+    /// Sends changes to the controller, in a few batches, and records the problem of each topic.
+    async fn change_mirrors(&mut self, changes: Vec<(Arc<str>, MirrorRequest)>) {
+        let broker = &self.link.broker;
+        let (names, requests): (Vec<_>, Vec<_>) = changes.into_iter().unzip();
+        let sends = requests
+            .into_iter()
+            .map(|request| broker.change_mirrors(request));
+        let results = run_concurrently(sends).await;
+        for (name, result) in names.iter().zip(results) {
+            self.record_problem(
+                name,
+                result.map_err(|error| LinkError::of_sync(name, error)),
+            );
         }
-
-        // The topic is gone only if every broker says that it does not exist, or has another topic
-        // under its name.
-        if cluster.brokers.is_empty() {
-            return Err(LinkError::MaybeDeleted);
-        }
-        for node in cluster.brokers.keys() {
-            let known = client.describe_at(*node, &[&source_name]).await?;
-            check_cluster(origin, &known)?;
-            let at_source = known
-                .topics
-                .get(&*source_name)
-                .ok_or(LinkError::MaybeDeleted)?;
-            match check_topic_error(at_source) {
-                Ok(()) if origin.is_topic(at_source.id) => return Err(LinkError::MaybeDeleted),
-                Ok(()) | Err(LinkError::NoSuchTopic) => {}
-                Err(problem) => return Err(problem),
-            }
-        }
-
-        // Keep the mirror, unless `on.source.loss=follow` is set and the mirror is not already
-        // waiting for an operator's decision.
-        if !self.source.link.follows_loss || origin.held.is_some() {
-            return Err(LinkError::Deleted);
-        }
-        tracing::warn!(
-            topic = %topic.name,
-            "link: topic was deleted on the source; deleting the local copy"
-        );
-        Ok(self
-            .link
-            .broker
-            .change_mirrors(MirrorRequest::Delete(topic.id))
-            .await?)
     }
 
-    /// Creates or updates the local mirror of source `topic`, which has `configs`.
-    async fn sync_mirror(
+    /// Deletes those of the `mirrors` that are missing from the source's listing whose source
+    /// topics have been deleted. A topic is also missing if the user has lost permission or the
+    /// broker's metadata is stale, so every source broker is queried for the topics by name.
+    async fn delete_if_removed(
+        &mut self,
+        client: &mut Client<OnShard>,
+        cluster: &Cluster,
+        mut mirrors: Vec<(&tailwater_metadata::Topic, &Origin)>,
+    ) {
+        let prefixes = &self.source.link.prefixes;
+        for node in cluster.brokers.keys() {
+            if mirrors.is_empty() {
+                return;
+            }
+            let names = mirrors
+                .iter()
+                .map(|(topic, _)| prefixes.source_name(&topic.name));
+            let owned_names = Vec::from_iter(names);
+            let names = Vec::from_iter(owned_names.iter().map(String::as_str));
+            let known = client.describe_at(*node, &names).await;
+            let known = known.map_err(LinkError::from);
+            mirrors.retain(|(topic, origin)| {
+                let checked = match &known {
+                    Ok(known) => check_deleted(&prefixes.source_name(&topic.name), origin, known),
+                    Err(error) => Err(error.clone()),
+                };
+                let is_deleted = checked.is_ok();
+                self.record_problem(&topic.name, checked);
+                is_deleted
+            });
+        }
+
+        // Keep a mirror, unless `on.source.loss=follow` is set and the mirror is not already
+        // waiting for an operator's decision.
+        let mut deletions = Vec::new();
+        for (topic, origin) in mirrors {
+            if cluster.brokers.is_empty() {
+                self.record_problem(&topic.name, Err(LinkError::MaybeDeleted));
+            } else if !self.source.link.follows_loss || origin.held.is_some() {
+                self.record_problem(&topic.name, Err(LinkError::Deleted));
+            } else {
+                tracing::warn!(
+                    topic = %topic.name,
+                    "link: topic was deleted on the source; deleting the local copy"
+                );
+                deletions.push((Arc::clone(&topic.name), MirrorRequest::Delete(topic.id)));
+            }
+        }
+        self.change_mirrors(deletions).await;
+    }
+
+    /// Returns the request that creates or updates the local mirror of source `topic`, which has
+    /// `configs`. Returns `None` if there is nothing to change.
+    fn plan_mirror(
         &mut self,
         cluster: &Cluster,
         topic: &Topic,
         configs: Result<Vec<ConfigEntry>, Error>,
-    ) -> Result<(), LinkError> {
+    ) -> Result<Option<MirrorRequest>, LinkError> {
         let name = self.local_name(&topic.name);
         let local = self.link.broker.image().topic(&name).cloned();
         let has_stopped = local.as_ref().is_some_and(|local| {
@@ -551,7 +569,7 @@ impl MetadataSync<'_> {
         // source topic that mirrors this cluster: two clusters that link to each other must not
         // bring back a topic that one of them has deleted.
         if has_stopped || self.mirrors_this_cluster(&configs) {
-            return Ok(());
+            return Ok(None);
         }
 
         check_topic_error(topic)?;
@@ -611,14 +629,12 @@ impl MetadataSync<'_> {
         };
 
         if local.is_some_and(|local| is_up_to_date(&local, &source)) {
-            return Ok(());
+            return Ok(None);
         }
-        let request = MirrorRequest::Sync {
+        Ok(Some(MirrorRequest::Sync {
             source: Box::new(source),
             new_topic_id: tombstones::new_topic_id(),
-        };
-        let changed = self.link.broker.change_mirrors(request).await;
-        changed.map_err(|error| LinkError::of_sync(&name, error))
+        }))
     }
 
     /// Returns the source configurations to apply locally, and a warning that lists the unsupported
@@ -714,6 +730,37 @@ fn is_up_to_date(local: &tailwater_metadata::Topic, source: &SourceTopic) -> boo
     let our_configs = local.overrides.iter().filter(is_copied);
     let their_configs = source.overrides.iter().filter(is_copied);
     has_same_origin && our_configs.eq(their_configs) && !local.config.is_frozen
+}
+
+/// Returns whether a link selects the source's `topic`.
+pub(crate) fn is_selected(config: &LinkConfig, topic: &Topic) -> bool {
+    // The services' topics are internal too, but a link can select them by name.
+    config.mirror_name(&topic.name).is_some()
+        && (!topic.is_internal || is_reserved_topic(&topic.name))
+}
+
+/// Returns whether the source topic with these `configs` is a mirror of a topic in the cluster
+/// `cluster_id`.
+pub(crate) fn mirrors_cluster(configs: &Result<Vec<ConfigEntry>, Error>, cluster_id: &str) -> bool {
+    let origin = configs
+        .iter()
+        .flatten()
+        .find(|entry| entry.name == SOURCE_CONFIG);
+    origin
+        .and_then(|entry| entry.value.as_deref()?.rsplit_once('/'))
+        .is_some_and(|(mirrored_id, _)| mirrored_id == cluster_id)
+}
+
+/// Checks that a source broker's metadata says that the topic `name` does not exist, or has another
+/// topic than `origin` under that name.
+fn check_deleted(name: &str, origin: &Origin, known: &Cluster) -> Result<(), LinkError> {
+    check_cluster(origin, known)?;
+    let at_source = known.topics.get(name).ok_or(LinkError::MaybeDeleted)?;
+    match check_topic_error(at_source) {
+        Ok(()) if origin.is_topic(at_source.id) => Err(LinkError::MaybeDeleted),
+        Ok(()) | Err(LinkError::NoSuchTopic) => Ok(()),
+        Err(problem) => Err(problem),
+    }
 }
 
 fn id_of(cluster: &Cluster) -> &str {

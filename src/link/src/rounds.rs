@@ -21,11 +21,16 @@ pub(crate) struct Rounds {
 }
 
 impl Rounds {
-    /// Waits for the end of a round that starts after this call.
-    pub(crate) async fn request(&self) {
+    /// Requests a round that starts after this call, and returns its number.
+    pub(crate) fn request(&self) -> u64 {
         let round = self.started.get() + 1;
         self.requested.set(round);
         self.changed.notify_all();
+        round
+    }
+
+    /// Waits for the end of a round.
+    pub(crate) async fn wait_for(&self, round: u64) {
         while self.finished.get() < round {
             self.changed.notified().await;
         }
@@ -42,8 +47,10 @@ impl Rounds {
         }
     }
 
-    pub(crate) fn start(&self) {
+    /// Starts a round, and returns its number.
+    pub(crate) fn start(&self) -> u64 {
         self.started.update(|round| round + 1);
+        self.started.get()
     }
 
     pub(crate) fn finish(&self) {

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use ring::digest::{SHA256, digest};
 use serde::Serialize;
 use tailwater_broker::BrokerError;
-use tailwater_client::Client;
+use tailwater_client::{Client, Coordinators};
 use tailwater_client_shards::OnShard;
 use tailwater_metadata::link::{IMPORTS_MAX, ImportKind, TopicPrefixes};
 use tailwater_metadata::request::MirrorRequest;
@@ -192,9 +192,17 @@ impl<'a> AclSync<'a> {
 
         // A known group is also missing from the list while it has no coordinator. Drop it only if
         // it has no offsets either.
-        for group in known.difference(&listed) {
-            if client.committed(group).await?.is_empty() {
-                self.scope.groups.remove(group);
+        let unlisted = known.difference(&listed);
+        let unlisted = Coordinators::from_iter(unlisted.map(|name| (name.to_string(), None)));
+        let mut without_commits = Coordinators::new();
+        for (group, commits) in client.commits_of(&unlisted, None).await? {
+            if commits?.is_empty() {
+                without_commits.insert(group, None);
+            }
+        }
+        for (group, start_offsets) in client.start_offsets_of(&without_commits).await? {
+            if start_offsets?.is_empty() {
+                self.scope.groups.remove(group.as_str());
             }
         }
         Ok(())

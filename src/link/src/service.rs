@@ -11,12 +11,12 @@ use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
 use tailwater_broker::Broker;
-use tailwater_broker::link::{LinkReport, LinkService, MovedMirror};
+use tailwater_broker::link::{LinkReport, LinkService, MovedMirror, SyncRequest};
 use tailwater_shards::{Task, spawn};
 use tailwater_storage::TopicPartition;
 
-use crate::Links;
 use crate::shard::{self, ShardLink};
+use crate::{Links, requested_syncs};
 
 /// A link that runs on this shard, and its main task.
 struct RunningLink {
@@ -97,12 +97,15 @@ impl LinkService for Service {
         }
     }
 
-    fn sync<'a>(&'a self, link: &'a str) -> LocalBoxFuture<'a, ()> {
+    fn sync<'a>(
+        &'a self,
+        link: &'a str,
+        request: &'a Arc<SyncRequest>,
+    ) -> LocalBoxFuture<'a, Option<String>> {
         Box::pin(async move {
-            if let Some(link) = self.link(link) {
-                link.metadata_rounds.request().await;
-                link.offset_rounds.request().await;
-            }
+            let link = self.link(link)?;
+            let outcome = requested_syncs::run(&link, request).await;
+            outcome.err().map(|error| error.to_string())
         })
     }
 

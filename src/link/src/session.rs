@@ -6,6 +6,7 @@
 //! only the partitions with news. A new session starts when the set of partitions or a leader epoch
 //! changes.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use tailwater_client::kafka_protocol::messages::FetchRequest;
@@ -35,6 +36,8 @@ pub(crate) struct Session {
     epoch: i32,
     /// The partitions and positions last sent to the source.
     sent_positions: Vec<(TopicPartition, Position)>,
+    /// Whether the next request must be a full fetch.
+    is_reset: Cell<bool>,
     /// The index of the first partition in a full request. It rotates because the source fills its
     /// response in request order.
     rotation: usize,
@@ -57,7 +60,8 @@ impl Session {
         // then lists only the positions that changed. Otherwise it lists all, starting at the next
         // partition.
         let member = |(tp, position): &(TopicPartition, Position)| (*tp, position.leader);
-        let continues = self.id != 0
+        let continues = !self.is_reset.take()
+            && self.id != 0
             && before
                 .iter()
                 .map(member)
@@ -113,8 +117,8 @@ impl Session {
 
     /// Makes the next request a full fetch. Needed when response data may have been discarded,
     /// because the source would not send it again in the same session.
-    pub(crate) fn reset(&mut self) {
-        self.sent_positions.clear();
+    pub(crate) fn reset(&self) {
+        self.is_reset.set(true);
     }
 }
 

@@ -18,10 +18,12 @@ use tailwater_broker::Broker;
 use tailwater_broker::link::LinkReport;
 use tailwater_metadata::link::LinkConfig;
 use tailwater_metadata::request::MirrorRequest;
-use tailwater_shards::{ShardId, Task, YieldBudget, now, shard, sleep, spawn};
+use tailwater_shards::{Instant, ShardId, Task, YieldBudget, now, shard, sleep, spawn};
 use tailwater_storage::TopicPartition;
 
+use crate::concurrency::run_concurrently;
 use crate::fetch_state::{Leader, MirrorFetchState, MovedFetchState};
+use crate::requested_syncs::RequestedSyncs;
 use crate::rounds::Rounds;
 use crate::shared_state::{Routes, SharedState, TICK};
 use crate::{Links, fetcher, metadata_sync, offsets, rate_limiter};
@@ -47,6 +49,9 @@ pub(crate) struct ShardLink {
     pub(crate) metadata_report: RefCell<LinkReport>,
     pub(crate) offset_rounds: Rounds,
     pub(crate) offset_report: RefCell<LinkReport>,
+    pub(crate) requested_syncs: RequestedSyncs,
+    /// When the source had the group offsets that this node has last committed.
+    pub(crate) offsets_read_at: Cell<Option<Instant>>,
     fetch_states: RefCell<BTreeMap<TopicPartition, Rc<MirrorFetchState>>>,
     /// Whether a partition has arrived from another shard, or has left, since the last routing.
     has_moves: Cell<bool>,
@@ -114,6 +119,7 @@ async fn record_marks(link: Rc<ShardLink>) {
         sleep(SLOW_TICK).await;
         let states = Vec::from_iter(link.fetch_states.borrow().values().cloned());
         let mut work = YieldBudget::default();
+        let mut changes = Vec::new();
         for states in states.chunk_by(|a, b| a.replica.tp().topic == b.replica.tp().topic) {
             let mut all = Vec::new();
             let mut is_any_due = false;
@@ -127,10 +133,12 @@ async fn record_marks(link: Rc<ShardLink>) {
 
             if is_any_due {
                 let request = MirrorRequest::Mark(states[0].replica.tp().topic, all);
-                // Ignore a failure. The marks are then still due in the next round.
-                _ = Box::pin(link.broker.change_mirrors(request)).await;
+                changes.push(link.broker.change_mirrors(request));
             }
         }
+
+        // Ignore failures. The marks are then still due in the next round.
+        run_concurrently(changes).await;
     }
 }
 
@@ -165,6 +173,8 @@ impl ShardLink {
             metadata_report: RefCell::default(),
             offset_rounds: Rounds::default(),
             offset_report: RefCell::default(),
+            requested_syncs: RequestedSyncs::default(),
+            offsets_read_at: Cell::new(None),
             fetch_states: RefCell::default(),
             has_moves: Cell::new(false),
             led_by: RefCell::default(),
@@ -287,6 +297,10 @@ impl ShardLink {
     pub(crate) fn complete_report(&self, report: &mut LinkReport) {
         report.merge(self.metadata_report.borrow().clone());
         report.merge(self.offset_report.borrow().clone());
+        if shard() == ShardId(0) {
+            let read_at = self.offsets_read_at.get();
+            report.groups_age_ms = read_at.map_or(u64::MAX, |at| at.elapsed().as_millis() as u64);
+        }
 
         // The status is only as fresh as the last complete metadata sync. `u64::MAX` means that
         // there has been none.

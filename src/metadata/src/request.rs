@@ -115,6 +115,7 @@ controller_calls! {
     SetTokenExpiry(SetTokenExpiryRequest) -> SecurityResult<i64>;
     RemoveExpiredTokens(RemoveExpiredTokensRequest) -> ();
     Mirror(MirrorRequest) -> Result<(), MetadataError>;
+    MirrorBatch(MirrorBatchRequest) -> Vec<Result<(), MetadataError>>;
     RegisterBroker(RegisterBrokerRequest) -> Result<i64, MetadataError>;
     BrokerHeartbeat(BrokerHeartbeatRequest) -> Result<BrokerHeartbeatResponse, MetadataError>;
     AlterPartition(AlterPartitionRequest) -> AlterPartitionResponse;
@@ -159,6 +160,9 @@ impl ControllerResponse {
             }
             (Self::SetJournalMarks(results), Request::SetJournalMarks(request)) => {
                 results.len() == request.updates.len()
+            }
+            (Self::MirrorBatch(results), Request::MirrorBatch(batch)) => {
+                results.len() == batch.requests.len()
             }
             (Self::AllocateProducerIds(Ok(first)), Request::AllocateProducerIds(_)) => {
                 (0..=i64::MAX - crate::PRODUCER_ID_BLOCK).contains(first)
@@ -217,6 +221,10 @@ impl ControllerRequest {
             Self::Mirror(MirrorRequest::RaiseEpochs(epochs)) => epochs.len() > limit,
             Self::Mirror(MirrorRequest::Act { .. } | MirrorRequest::EndPromotions(_)) => {
                 image.partition_count() > limit
+            }
+            Self::MirrorBatch(batch) => {
+                let sizes = batch.requests.iter().map(MirrorRequest::batched_partitions);
+                sum_exceeds(sizes.map(|partitions| partitions.unwrap_or(1)), limit)
             }
             // These count as one item.
             Self::RegisterBroker(_)
@@ -442,6 +450,47 @@ pub enum MirrorRequest {
     ),
     /// Records progress and warnings for a mirror's partitions, by index.
     Mark(Uuid, Vec<(i32, crate::link::MirrorMarks)>),
+}
+
+impl MirrorRequest {
+    /// Returns the number of partitions, at least 1, with which the request counts in a
+    /// [`MirrorBatchRequest`]. Returns `None` for a request about a whole link, which is sent alone.
+    pub fn batched_partitions(&self) -> Option<usize> {
+        let partitions = match self {
+            Self::Sync { source, .. } => source.origin.epochs.len(),
+            Self::RaiseEpochs(epochs) => epochs.len(),
+            Self::Mark(_, marks) => marks.len(),
+            Self::Delete(_) | Self::Hold(..) => 1,
+            Self::Act { .. } | Self::EndPromotions(_) | Self::SetImports(..) => return None,
+        };
+        Some(partitions.max(1))
+    }
+}
+
+/// Several [`MirrorRequest`]s that share one commit. Each succeeds or fails by itself.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct MirrorBatchRequest {
+    /// The requests, in the order in which they are applied.
+    pub requests: Vec<MirrorRequest>,
+}
+
+impl MirrorBatchRequest {
+    /// The most [partitions](MirrorRequest::batched_partitions) in a batch of several requests.
+    pub const PARTITIONS_MAX: usize = 1_000;
+
+    /// Returns how many of the leading `requests` fit in one batch.
+    pub fn capacity_for<'a>(requests: impl Iterator<Item = &'a MirrorRequest>) -> usize {
+        let mut count = 0;
+        let mut total = 0;
+        for partitions in requests.map_while(MirrorRequest::batched_partitions) {
+            total += partitions;
+            if count > 0 && total > Self::PARTITIONS_MAX {
+                break;
+            }
+            count += 1;
+        }
+        count
+    }
 }
 
 #[cfg(test)]

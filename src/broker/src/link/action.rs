@@ -24,9 +24,10 @@ use tailwater_metadata::config::{Alteration, ConfigChange, ConfigOperation, Reso
 use tailwater_metadata::link::{ACTION_CONFIG, LinkAction, PromotedTopic, TopicState};
 use tailwater_metadata::request::MirrorRequest;
 use tailwater_metadata::{MetadataError, Topic};
-use tailwater_shards::{now, sleep};
+use tailwater_shards::{now, random_u64, sleep};
 use tailwater_storage::TopicPartition;
 
+use super::SyncRequest;
 use crate::{Broker, BrokerError};
 
 /// The longest time that a request waits for its promotion. The promotion continues after the
@@ -94,14 +95,20 @@ impl Broker {
             })
         };
 
-        if matches!(action, LinkAction::Sync | LinkAction::Reverse { .. }) {
+        if matches!(
+            action,
+            LinkAction::Sync | LinkAction::ResumableSync { .. } | LinkAction::Reverse { .. }
+        ) {
             // The controller changes nothing for a sync, but the round trip brings this node's
             // metadata up to date.
             send_action(LinkAction::Sync).await?;
         }
 
         match &action {
-            LinkAction::Sync => self.sync_link(link).await,
+            LinkAction::Sync => self.sync_link(link, random_u64(), &[]).await,
+            LinkAction::ResumableSync { id, switching } => {
+                self.sync_link(link, *id, switching).await
+            }
             LinkAction::Freeze(_)
             | LinkAction::Unfreeze(_)
             | LinkAction::UnfreezeIf(_)
@@ -125,14 +132,23 @@ impl Broker {
     }
 
     /// Makes every node sync the link's topics and group offsets, and returns the first problem as
-    /// an error.
-    async fn sync_link(&self, link: &str) -> Result<(), BrokerError> {
+    /// an error. [`LinkAction::ResumableSync`] describes `id` and `switching`.
+    async fn sync_link(
+        &self,
+        link: &str,
+        id: u64,
+        switching: &[String],
+    ) -> Result<(), BrokerError> {
         let image = self.image();
         if image.link(link)?.is_paused {
             return Err(rejected(format!("Link {link} is paused.")));
         }
 
-        let report = self.collect_reports(&image, link, true).await?;
+        let request = SyncRequest::new(id, switching.to_vec(), &image);
+        let report = self.collect_reports(&image, link, Some(request)).await?;
+        if report.is_syncing {
+            return Err(BrokerError::RequestTimedOut);
+        }
         match report.problem.or(report.groups_problem) {
             Some(problem) => Err(rejected(format!("Link {link} cannot sync: {problem}"))),
             None => Ok(()),
@@ -181,7 +197,7 @@ impl Broker {
 
         // Ask the leaders for their reports, without a sync. A topic is done once every partition
         // has reported its handover offset.
-        let reports = Box::pin(self.collect_reports(&image, link, false))
+        let reports = Box::pin(self.collect_reports(&image, link, None))
             .await?
             .by_partition();
         let handovers = |topic: &Topic| {

@@ -15,8 +15,10 @@
 //! - `query` collects a link's reports from all nodes, and `status` turns them into the link's
 //!   status.
 //! - `action` runs the steps of a switchover or failover.
+//! - `changes` sends the mirrors' metadata changes to the controller in batches.
 
 mod action;
+mod changes;
 mod partition;
 mod query;
 mod status;
@@ -35,16 +37,16 @@ use tailwater_metadata::config::{
 use tailwater_metadata::link::{
     FROZEN_CONFIG, HISTORY_CONFIG, MIRRORED_BY_CONFIG, SOURCE_CONFIG, history_of, is_local_config,
 };
-use tailwater_metadata::request::MirrorRequest;
 use tailwater_partition::Partition;
 use tailwater_shards::sync::{Notify, Semaphore};
 use tailwater_storage::TopicPartition;
 
 pub(crate) use self::action::action_of;
+use self::changes::ChangeQueue;
 pub use self::partition::{LogEnd, MirrorPartition};
-pub use self::query::LinkQuery;
+pub use self::query::{LinkQuery, SyncRequest};
 pub use self::status::{LinkReport, PartitionReport};
-use crate::{Broker, BrokerError, PeerCallError};
+use crate::{Broker, PeerCallError};
 
 /// The most queries of each kind that a shard has in flight. Further queries wait.
 const QUERIES_MAX: u64 = 2;
@@ -57,9 +59,14 @@ pub trait LinkService {
     /// Adds what this shard knows about the source to a report of its partitions.
     fn complete_report(&self, link: &str, report: &mut LinkReport);
 
-    /// Syncs the topics and then the group offsets. The next report has any errors. Called on shard
-    /// 0.
-    fn sync<'a>(&'a self, link: &'a str) -> LocalBoxFuture<'a, ()>;
+    /// Syncs the topics and the group offsets, or waits for the sync that an equal request has
+    /// started. Returns why the offsets in [`SyncRequest::switching`] are not committed, if they
+    /// are not. The next report has any other errors. Called on shard 0.
+    fn sync<'a>(
+        &'a self,
+        link: &'a str,
+        request: &'a Arc<SyncRequest>,
+    ) -> LocalBoxFuture<'a, Option<String>>;
 
     /// Returns whether a link has selected a source topic whose mirror has this name.
     fn will_mirror(&self, topic: &str) -> bool;
@@ -91,6 +98,7 @@ pub(crate) struct Links {
     status_queries: Semaphore,
     /// A limit of its own, because a sync waits for status queries.
     sync_queries: Semaphore,
+    changes: ChangeQueue,
 }
 
 impl Links {
@@ -101,6 +109,7 @@ impl Links {
             metadata_applied: Notify::new(),
             status_queries: Semaphore::new(QUERIES_MAX),
             sync_queries: Semaphore::new(QUERIES_MAX),
+            changes: ChangeQueue::default(),
         }
     }
 
@@ -211,14 +220,6 @@ impl Broker {
             let first = cluster.brokers().find(|broker| broker.is_active());
             first.is_some_and(|broker| self.has_broker_id(broker.identity.id))
         })
-    }
-
-    /// Changes the metadata of mirrors. Returns once the change is durable.
-    ///
-    /// # Errors
-    /// The controller rejects the request or does not respond.
-    pub async fn change_mirrors(&self, request: MirrorRequest) -> Result<(), BrokerError> {
-        Ok(self.inner.send_to_controller(request).await??)
     }
 
     /// Returns the source topic's configs that this broker supports, and a note on each config that

@@ -13,6 +13,7 @@
 //! the source.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
@@ -31,7 +32,8 @@ use crate::{Broker, BrokerError};
 const METADATA_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The longest wait for a node's report.
 const REPORT_WAIT_MAX: Duration = Duration::from_secs(3);
-/// The longest wait for a sync, in addition to [`REPORT_WAIT_MAX`].
+/// The longest wait of one query for a sync, in addition to [`REPORT_WAIT_MAX`]. The sync
+/// continues, and the next query with the same [`SyncRequest`] waits for it again.
 const SYNC_WAIT_MAX: Duration = Duration::from_secs(15);
 
 /// A request for one node's [`LinkReport`].
@@ -40,10 +42,31 @@ pub struct LinkQuery {
     link: String,
     /// The sender's metadata version, which the report must reflect.
     metadata_version: u64,
-    /// Set if the node must sync first. Each node syncs the groups that it coordinates, so a group
-    /// whose coordinator moves during the sync may be skipped by both nodes. The value detects
-    /// that: it is the sender's sum of the leader epochs of `__consumer_offsets`.
-    sync: Option<i64>,
+    /// Set if the node must sync first.
+    sync: Option<Arc<SyncRequest>>,
+}
+
+/// A request to sync a link now.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SyncRequest {
+    /// A random number that tells a repeated request from a new one.
+    id: u64,
+    /// The mirrors that a switchover is about to promote, by name.
+    pub switching: Vec<String>,
+    /// The sender's sum of the leader epochs of `__consumer_offsets`. Each node syncs the groups
+    /// that it coordinates, so a group whose coordinator moves during the sync may be skipped by
+    /// both nodes. This value detects that.
+    coordinator_epochs: i64,
+}
+
+impl SyncRequest {
+    pub(super) fn new(id: u64, switching: Vec<String>, image: &MetadataImage) -> Self {
+        Self {
+            id,
+            switching,
+            coordinator_epochs: coordinator_epochs(image),
+        }
+    }
 }
 
 impl Broker {
@@ -54,7 +77,7 @@ impl Broker {
     /// `NoSuchLink`.
     pub async fn link_status(&self, link: &str) -> Result<LinkStatus, BrokerError> {
         let image = self.image();
-        let report = Box::pin(self.collect_reports(&image, link, false)).await?;
+        let report = Box::pin(self.collect_reports(&image, link, None)).await?;
         let mut status = report.into_status(&image, link)?;
 
         // Flag the topics with a partition for which no leader has reported.
@@ -73,17 +96,17 @@ impl Broker {
     }
 
     /// Queries all unfenced nodes and merges their reports. Each node first waits until its
-    /// metadata is at least as new as `image`, and syncs the link if `syncs` is set.
+    /// metadata is at least as new as `image`, and syncs the link if `sync` is set.
     pub(super) async fn collect_reports(
         &self,
         image: &MetadataImage,
         link: &str,
-        syncs: bool,
+        sync: Option<SyncRequest>,
     ) -> Result<LinkReport, BrokerError> {
         image.link(link)?;
 
         let links = &self.inner.links;
-        let limit = if syncs {
+        let limit = if sync.is_some() {
             &links.sync_queries
         } else {
             &links.status_queries
@@ -93,7 +116,7 @@ impl Broker {
         let query = LinkQuery {
             link: link.to_owned(),
             metadata_version: image.version(),
-            sync: syncs.then(|| coordinator_epochs(image)),
+            sync: sync.map(Arc::new),
         };
 
         // Query this node and the others concurrently. A standalone broker has no others.
@@ -137,18 +160,19 @@ impl Broker {
         let mut all = LinkReport::default();
 
         // Sync first, on shard 0, so that the reports show the result.
-        if query.sync.is_some() {
+        if let Some(request) = query.sync.clone() {
             let query = query.clone();
-            let call = async move |broker: &Rc<BrokerShard>| sync(broker, &query).await;
+            let call = async move |broker: &Rc<BrokerShard>| sync(broker, &query, &request).await;
             let result = self
                 .inner
                 .invoke_on(ShardId(0), CallKind::Internal, call)
                 .await;
-            all.problem = match result {
-                Ok(Ok(())) => None,
-                Ok(Err(problem)) => Some(problem.to_string()),
-                Err(_) => Some("the node is stopping".to_owned()),
-            };
+            match result {
+                Ok(Ok(())) => {}
+                Ok(Err(QueryError::StillSyncing)) => all.is_syncing = true,
+                Ok(Err(problem)) => all.problem = Some(problem.to_string()),
+                Err(_) => all.problem = Some("the node is stopping".to_owned()),
+            }
         }
 
         // Merge the reports of all shards.
@@ -242,6 +266,7 @@ impl Broker {
             status: PartitionStatus {
                 leader_epoch: partition.leader_epoch(),
                 end: partition.high_watermark().0,
+                stable_end: partition.last_stable_offset().0,
                 is_settled,
                 ..PartitionStatus::default()
             },
@@ -256,8 +281,10 @@ enum QueryError {
     MetadataOutOfDate,
     #[error("a node is starting")]
     Starting,
-    #[error("the sync timed out")]
-    SyncTimedOut,
+    #[error("the sync has not finished yet")]
+    StillSyncing,
+    #[error("{0}")]
+    OffsetsNotCommitted(String),
     #[error("a group coordinator moved during the sync")]
     CoordinatorMoved,
 }
@@ -275,14 +302,21 @@ async fn wait_for_metadata(broker: &BrokerShard, query: &LinkQuery) -> Result<()
 }
 
 /// Syncs the link on this node.
-async fn sync(broker: &BrokerShard, query: &LinkQuery) -> Result<(), QueryError> {
+async fn sync(
+    broker: &BrokerShard,
+    query: &LinkQuery,
+    request: &Arc<SyncRequest>,
+) -> Result<(), QueryError> {
     wait_for_metadata(broker, query).await?;
     let service = broker.links.service().ok_or(QueryError::Starting)?;
-    timeout(SYNC_WAIT_MAX, service.sync(&query.link))
+    let problem = timeout(SYNC_WAIT_MAX, service.sync(&query.link, request))
         .await
-        .map_err(|_| QueryError::SyncTimedOut)?;
+        .map_err(|_| QueryError::StillSyncing)?;
+    if let Some(problem) = problem {
+        return Err(QueryError::OffsetsNotCommitted(problem));
+    }
 
-    if query.sync == Some(coordinator_epochs(&broker.image())) {
+    if request.coordinator_epochs == coordinator_epochs(&broker.image()) {
         Ok(())
     } else {
         Err(QueryError::CoordinatorMoved)

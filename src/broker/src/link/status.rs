@@ -34,6 +34,15 @@ pub struct LinkReport {
     /// An error that prevents a group's offsets from being synced. See
     /// [`LinkStatus::groups_problem`].
     pub groups_problem: Option<String>,
+    /// The mirror that holds newer group offsets back, and that does not catch up by itself. Unlike
+    /// `groups_problem`, this does not fail a sync.
+    pub groups_blocked: Option<String>,
+    /// The lagging mirror for which newer group offsets wait.
+    pub groups_waiting: Option<String>,
+    /// See [`LinkStatus::groups_age_ms`]. `u64::MAX` if a node does not know it.
+    pub groups_age_ms: u64,
+    /// Whether a requested sync is still running.
+    pub is_syncing: bool,
     /// Warnings about groups and ACLs that differ from the source. See [`LinkStatus::notes`].
     pub notes: Vec<String>,
     /// The first error of each topic, by name.
@@ -63,6 +72,7 @@ impl LinkReport {
     pub(super) fn failed(problem: String) -> Self {
         Self {
             problem: Some(problem),
+            groups_age_ms: u64::MAX,
             ..Self::default()
         }
     }
@@ -80,6 +90,10 @@ impl LinkReport {
         self.problem = self.problem.take().or(other.problem);
         self.groups = self.groups.saturating_add(other.groups);
         self.groups_problem = self.groups_problem.take().or(other.groups_problem);
+        self.groups_blocked = self.groups_blocked.take().or(other.groups_blocked);
+        self.groups_waiting = self.groups_waiting.take().or(other.groups_waiting);
+        self.groups_age_ms = self.groups_age_ms.max(other.groups_age_ms);
+        self.is_syncing |= other.is_syncing;
         self.notes.extend(other.notes);
         for (topic, problem) in other.topic_problems {
             self.topic_problems.entry(topic).or_insert(problem);
@@ -174,6 +188,8 @@ impl LinkReport {
         }
         topics.sort_by(|a, b| a.topic.cmp(&b.topic));
 
+        let are_groups_waiting = self.groups_waiting.is_some() || self.groups_blocked.is_some();
+        self.notes.extend(self.groups_waiting);
         Ok(LinkStatus {
             link: link.to_owned(),
             source: config.bootstrap.clone(),
@@ -182,7 +198,10 @@ impl LinkReport {
             paused: config.is_paused,
             problem: self.problem,
             groups: config.groups.as_ref().map(|_| self.groups),
-            groups_problem: self.groups_problem,
+            groups_problem: self.groups_problem.or(self.groups_blocked),
+            groups_age_ms: Some(self.groups_age_ms)
+                .filter(|age_ms| *age_ms != u64::MAX && config.groups.is_some()),
+            are_groups_waiting,
             notes: self.notes,
             topics,
         })

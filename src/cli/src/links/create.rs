@@ -8,12 +8,14 @@
 //! `create` then waits for the link's first synchronization. With `--dry-run`, it connects to the
 //! source itself instead, and lists the topics that the link would mirror.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use serde_json::json;
-use tailwater_client::{ConfigChange, LinkConfigs, block_on};
+use tailwater_client::{ConfigChange, LinkConfigs, OffsetLookup, OffsetQuery, Topic, block_on};
 use tailwater_metadata::check_topic_name;
 use tailwater_metadata::config::{REMOTE_STORAGE_CONFIG, STORAGE_MODE_CONFIG};
 use tailwater_metadata::error_code::SECURITY_DISABLED;
@@ -210,20 +212,16 @@ impl Create {
             "the source has no authorizer, so it has no ACLs to mirror: omit --acls"
         );
 
-        let mut rows = Vec::new();
-        for (name, topic) in &remote.topics {
-            let is_internal = topic.is_internal && !is_reserved_topic(name);
-            let Some(name) = config.mirror_name(name).filter(|_| !is_internal) else {
-                continue;
-            };
+        let mut selected = remote.topics.clone();
+        selected.retain(|name, topic| {
+            (!topic.is_internal || is_reserved_topic(name)) && config.mirror_name(name).is_some()
+        });
+        let counts = count_offsets(&mut source, &selected)?;
 
-            // The number of offsets is known only if every partition has reported its bounds.
-            let bounds = block_on(source.bounds(topic))?;
-            let lengths = bounds
-                .values()
-                .map(|offsets| offsets.end.saturating_sub(offsets.start));
-            let offsets = (bounds.len() == topic.partitions.len())
-                .then(|| lengths.fold(0, i64::saturating_add));
+        let mut rows = Vec::new();
+        for (source_name, topic) in &selected {
+            let name = config.mirror_name(source_name).unwrap_or_default();
+            let offsets = counts.get(source_name);
             let message = if local.topics.contains_key(name.as_str()) {
                 Some("this cluster already has a topic with this name")
             } else if check_topic_name(&name).is_err() {
@@ -302,6 +300,37 @@ impl Alter {
             ))
         })
     }
+}
+
+/// Returns the number of offsets in each of `topics` whose partitions all have a leader.
+fn count_offsets(
+    source: &mut BlockingClient,
+    topics: &BTreeMap<Arc<str>, Arc<Topic>>,
+) -> anyhow::Result<BTreeMap<Arc<str>, i64>> {
+    let lookups = |query| {
+        let mut lookups = Vec::new();
+        for (name, topic) in topics {
+            let partitions = &topic.partitions;
+            if partitions
+                .iter()
+                .all(|partition| partition.leader.is_some())
+            {
+                let indexes = partitions.iter().map(|partition| partition.index);
+                lookups.extend(indexes.map(|index| OffsetLookup::new(name.clone(), index, query)));
+            }
+        }
+        lookups
+    };
+    let start_lookups = lookups(OffsetQuery::Earliest);
+    let starts = block_on(source.offsets_or_end(&start_lookups))?;
+    let ends = block_on(source.offsets_or_end(&lookups(OffsetQuery::HighWatermark)))?;
+
+    let mut counts = BTreeMap::<_, i64>::new();
+    for ((lookup, start), end) in start_lookups.into_iter().zip(starts).zip(ends) {
+        let count = counts.entry(lookup.topic).or_default();
+        *count = count.saturating_add(end.saturating_sub(start));
+    }
+    Ok(counts)
 }
 
 /// Warns if a cluster that is to mirror ACLs has no authorizer.

@@ -13,7 +13,7 @@
 use anyhow::ensure;
 use clap::Args;
 use serde_json::json;
-use tailwater_metadata::link::{LinkAction, TopicState, TopicStatus};
+use tailwater_metadata::link::{LinkAction, LinkStatus, TopicState, TopicStatus};
 use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{counted, notice};
 
@@ -117,6 +117,7 @@ impl Failover {
             .zip(&after)
             .flat_map(|(before, after)| gaps_of(before, after))
             .collect();
+        report_group_offsets(&status);
         summarize(&gaps);
         let row = |gap: &Gap<'_>| {
             vec![
@@ -169,6 +170,24 @@ fn gaps_of<'a>(before: &'a TopicStatus, after: &'a TopicStatus) -> impl Iterator
     })
 }
 
+/// Prints how old the offsets are from which the groups resume.
+fn report_group_offsets(status: &LinkStatus) {
+    if status.groups.is_none() {
+        notice!("group offsets: the link copies none");
+        return;
+    }
+    match status.groups_age_ms {
+        Some(age_ms) => notice!(
+            "group offsets: as of {} s ago; groups repeat their work since then, and skip none",
+            age_ms.div_ceil(1000).max(1)
+        ),
+        None => notice!(
+            "group offsets: of unknown age, and a group that has none here starts at its \
+             auto.offset.reset; see `tailwater groups list`"
+        ),
+    }
+}
+
 /// Prints how much data may be missing in total, and what to do next.
 fn summarize(gaps: &[Gap<'_>]) {
     if let Some(unknown_ms) = gaps.iter().filter_map(|gap| gap.unknown_ms).max() {
@@ -190,10 +209,7 @@ fn summarize(gaps: &[Gap<'_>]) {
             counted(unknown, "partition")
         );
     }
-    notice!(
-        "groups may consume records again, and a transaction may be committed in only some of its \
-         partitions"
-    );
+    notice!("a transaction may be committed in only some of its partitions");
     notice!(
         "keep clients away from the source; when it is back, `tailwater links verify` counts what \
          was not copied"

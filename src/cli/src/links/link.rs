@@ -9,11 +9,12 @@
 //! - An *action* is an operation on a link, such as a promotion. It is sent as JSON in the value of
 //!   a special configuration key.
 
+use std::hash::{BuildHasher, RandomState};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use tailwater_client::{ConfigChange, Error, LinkConfigs, block_on, split_config_value};
+use tailwater_client::{ConfigChange, Error, ErrorCode, LinkConfigs, block_on, split_config_value};
 use tailwater_metadata::link::{ACTION_CONFIG, LinkAction, LinkStatus, TopicState, TopicStatus};
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::{Progress, counted};
@@ -191,17 +192,33 @@ impl<'a> Link<'a> {
         self.perform(&LinkAction::Fence(Vec::new()))
     }
 
-    /// Waits until the link has copied the source's current topics, configurations and group
-    /// offsets.
+    /// Waits until the link has copied the source's current topics and configurations, and has read
+    /// its group offsets. Those may still wait for mirrors that lag.
     pub(super) fn sync(&mut self, deadline: Instant) -> anyhow::Result<()> {
-        wait_until(
-            "synchronizing topics and group offsets",
-            deadline,
-            || match self.send(&LinkAction::Sync) {
-                Err(error) if error.is_unauthorized() => Err(error.into()),
-                result => Ok(result.map_err(Waiting::RequestFailed)),
-            },
-        )
+        self.sync_for_switchover(&[], deadline)
+    }
+
+    /// Like [`Self::sync`], but also waits until the offsets in `mirrors` are committed.
+    pub(super) fn sync_for_switchover(
+        &mut self,
+        mirrors: &[String],
+        deadline: Instant,
+    ) -> anyhow::Result<()> {
+        let mut id = RandomState::new().hash_one(self.name);
+        wait_until("synchronizing topics and group offsets", deadline, || {
+            let switching = mirrors.to_vec();
+            let error = match self.send(&LinkAction::ResumableSync { id, switching }) {
+                Ok(()) => return Ok(Ok(())),
+                Err(error) if error.is_unauthorized() => return Err(error.into()),
+                Err(error) => error,
+            };
+
+            // Keep waiting for a sync that is still running, and replace one that has failed.
+            if error.error_code() != Some(ErrorCode::RequestTimedOut) {
+                id = id.wrapping_add(1);
+            }
+            Ok(Err(Waiting::RequestFailed(error)))
+        })
     }
 
     /// Waits until `check` accepts all of `topics` in the same status response, and returns its

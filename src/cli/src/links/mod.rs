@@ -247,7 +247,14 @@ fn unknown_row(link: &str, error: &anyhow::Error) -> Row {
 fn status_rows(status: &LinkStatus) -> Vec<Row> {
     match status.groups {
         _ if status.paused => notice!("source {}; the link is paused", status.source),
-        Some(groups) => notice!("source {}; groups synchronized: {groups}", status.source),
+        Some(groups) => {
+            let age_s = status.groups_age_ms.map(|age_ms| age_ms.div_ceil(1000));
+            let age = age_s.map_or(String::new(), |age_s| format!(", as of {age_s} s ago"));
+            notice!(
+                "source {}; groups synchronized: {groups}{age}",
+                status.source
+            );
+        }
         None => notice!("source {}", status.source),
     }
     print_notes(status);

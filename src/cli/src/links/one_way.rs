@@ -92,7 +92,7 @@ fn catch_up(
     let caught_up = link.wait_for_topics("catching up", mirrors, FOLLOWING, deadline, |mirror| {
         require_ends(mirror, &ends[&mirror.topic])
     });
-    let synced = caught_up.and_then(|_| link.sync(deadline));
+    let synced = caught_up.and_then(|_| link.sync_for_switchover(mirrors, deadline));
     // Report a write to the source first, because a write also explains a timeout.
     check_idle(source, prefixes, mirrors, &ends).and(synced)
 }

@@ -32,7 +32,7 @@
 //! So a cancellation that undoes a freeze has always fenced the switchover that relies on that
 //! freeze.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
@@ -277,10 +277,19 @@ impl<'a> Reversal<'a> {
         }
 
         self.source.wait_for_earlier_actions()?;
+
+        // Group offsets wait for every mirror that is being copied, also for one that stays behind.
+        // Let those catch up too, so that they do not keep the source read-only.
+        let mut awaited = BTreeSet::from_iter(mirrors.iter().cloned());
+        let mut status = self.destination.status()?;
+        if status.are_groups_waiting {
+            status.topics.retain(|topic| topic.problem.is_none());
+            awaited.extend(names_in(&status.topics, &[TopicState::Following]));
+        }
         let deadline = Instant::now() + self.timeout;
         self.destination.wait_for_topics(
             "catching up",
-            mirrors,
+            &Vec::from_iter(awaited),
             FOLLOWING,
             deadline,
             require_small_lag,
@@ -372,7 +381,7 @@ impl<'a> Reversal<'a> {
             deadline,
             |mirror| require_ends(mirror, by_topic[&mirror.topic]),
         )?;
-        self.destination.sync(deadline)?;
+        self.destination.sync_for_switchover(mirrors, deadline)?;
 
         // Check the source's end offsets again. `links unfreeze` does not fence the mirrors, so it
         // may have made the source writable in the meantime.

@@ -15,12 +15,13 @@
 //! The command has no state of its own. It derives the next step from the topics' states on both
 //! clusters, so running it again completes an interrupted switchover.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use serde_json::json;
-use tailwater_client::{Error, block_on};
+use tailwater_client::{Coordinators, Error, block_on};
 use tailwater_metadata::link::{TopicPrefixes, TopicState, TopicStatus};
 use tailwater_settings::client::{BlockingClient, Target};
 use tailwater_settings::interval;
@@ -157,7 +158,16 @@ impl Switchover {
         if let Err(error) = warn_of_consumers(&mut source, &status.prefixes, &promoted) {
             notice!("warning: cannot check for consumers on the source: {error}");
         }
-        let remaining = names_in(&link.status()?.topics, &[TopicState::Following]);
+        let status = link.status()?;
+        if let Some(stopped) =
+            names_in(&status.topics, &[TopicState::Paused, TopicState::Held]).first()
+        {
+            notice!(
+                "warning: the link does not copy {stopped}, so it may lack records that the moved \
+                 groups have written"
+            );
+        }
+        let remaining = names_in(&status.topics, &[TopicState::Following]);
         if let Some(first) = remaining.first() {
             notice!(
                 "the link still mirrors {}, such as {first}",
@@ -198,28 +208,43 @@ fn check_state(topic: &TopicStatus) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Warns of each group that still has members on the source that are assigned one of `topics`.
+/// Warns of each group that still has members on the source, and that consumes one of `topics`.
 fn warn_of_consumers(
     source: &mut BlockingClient,
     prefixes: &TopicPrefixes,
     topics: &[TopicStatus],
 ) -> Result<(), Error> {
-    let names = Vec::from_iter(
-        topics
+    let listed = block_on(source.list_groups())?;
+    let active = |kinds: &[&str]| -> Coordinators {
+        let groups = listed.iter().filter(|listing| {
+            listing.state != "Empty" && kinds.contains(&&*listing.kind.to_lowercase())
+        });
+        groups
+            .map(|listing| (listing.group.clone(), Some(listing.coordinator)))
+            .collect()
+    };
+
+    // Old brokers name no type. For streams and share groups, the offsets show what they consume.
+    let mut consumed = block_on(source.classic_assignments_of(&active(&["", "classic"])))?;
+    consumed.extend(block_on(
+        source.consumer_assignments_of(&active(&["consumer"])),
+    )?);
+    let streams = block_on(source.commits_of(&active(&["streams"]), None))?;
+    let shares = block_on(source.start_offsets_of(&active(&["share"])))?;
+    for (group, commits) in streams.into_iter().chain(shares) {
+        consumed.insert(group, commits.map(|commits| commits.into_keys().collect()));
+    }
+
+    let source_name = |topic: &TopicStatus| prefixes.source_name(&topic.topic);
+    let source_names = BTreeSet::from_iter(topics.iter().map(source_name));
+    for (group, partitions) in consumed {
+        if partitions?
             .iter()
-            .map(|topic| prefixes.source_name(&topic.topic)),
-    );
-    for listed in block_on(source.list_groups())?
-        .iter()
-        .filter(|group| group.state != "Empty")
-    {
-        let group = block_on(source.describe_group(&listed.group))?;
-        let mut assigned = group.members.iter().flat_map(|member| &member.assigned);
-        if assigned.any(|partition| names.iter().any(|name| **name == *partition.topic)) {
+            .any(|partition| source_names.contains(&*partition.topic))
+        {
             notice!(
-                "warning: group {} still has members on the source; whatever they consume from \
-                 now on may be consumed again on this cluster",
-                listed.group
+                "warning: group {group} still has members on the source; whatever they consume \
+                 from now on may be consumed again on this cluster"
             );
         }
     }

@@ -6,21 +6,24 @@
 //! - A *handover* is the offset at which a partition's mirroring ended.
 //! - A *promoted* mirror has been made writable. It is compared only up to its handovers.
 //!
+//! Many partitions are compared at once, so that they share their requests to both clusters.
+//!
 //! The two clusters compact independently. If the batches of a compacted topic differ, the last
 //! committed record of each key is compared instead. That comparison keeps all keys of one
 //! partition in memory.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
 use serde_json::json;
 use tailwater_client::{
-    Client, Config, Consumer, OffsetLookup, OffsetQuery, Record, Thread, block_on,
+    Client, Config, Consumer, Error, OffsetLookup, OffsetQuery, Record, Thread, TopicPartition,
+    block_on,
 };
 use tailwater_metadata::link::{LinkAction, SOURCE_CONFIG, TopicState, TopicStatus};
 use tailwater_record::{BatchHeader, batches, computed_crc};
@@ -62,11 +65,58 @@ const COLUMNS: [Column; 7] = [
 /// The resolution of the progress bar, on which all partitions have the same length.
 const STEPS_PER_PARTITION: f64 = 100.0;
 
+/// The most topics that are compared together.
+const TOPICS_PER_STEP: usize = 1_000;
+/// The most partitions whose batches are read together, and held in memory.
+const PARTITIONS_PER_FETCH: usize = 256;
+
 /// A connection to one side of the comparison: the destination or the source cluster.
 struct Side {
-    topic: Arc<str>,
     config: Config,
     client: BlockingClient,
+}
+
+/// The connections to both sides.
+struct Sides {
+    mirror: Side,
+    source: Side,
+}
+
+/// A topic to compare.
+struct TopicPair<'a> {
+    mirror: &'a TopicStatus,
+    source_name: Arc<str>,
+}
+
+/// What the comparison of one topic has found.
+struct TopicComparison {
+    rows: Vec<Row>,
+    /// An error unless all partitions are equal.
+    verdict: anyhow::Result<()>,
+}
+
+/// A partition on one side.
+struct Log {
+    partition: TopicPartition,
+    /// The offsets that the partition has.
+    offsets: Range<i64>,
+    /// The batches that have been fetched but not compared.
+    batches: VecDeque<BatchSummary>,
+}
+
+/// A mirror partition and its source, and how far their batches have been compared.
+struct LogPair {
+    mirror: Log,
+    source: Log,
+    handover_offset: Option<i64>,
+    /// The mirrored offsets that neither side has deleted.
+    mirrored: Range<i64>,
+    /// The offset up to which the batches are equal.
+    position: i64,
+    /// The number of batches below `position`.
+    equal_batches: u64,
+    /// Whether the batches at `position` differ.
+    differs: bool,
 }
 
 /// The last committed record of a key.
@@ -136,60 +186,183 @@ impl Verify {
     /// `failed`.
     fn compare(&self, link: &mut Link<'_>, failed: &mut Vec<String>) -> anyhow::Result<Vec<Row>> {
         let status = link.status()?;
-        let mut rows = Vec::new();
-        for topic in self.selection.of(&status)? {
-            let mut mirror_side = Side::open(&self.args.cluster_args.target, &topic.topic)?;
-            let source_name = status.prefixes.source_name(&topic.topic);
-            let mut source_side = Side::open(&self.source.target(&status), &source_name)
-                .context(SourceUnreachable)?;
-            if let Err(error) = compare_topic(&topic, &mut mirror_side, &mut source_side, &mut rows)
-            {
-                notice!("{}: {error:#}", topic.topic);
-                failed.push(topic.topic);
-            } else if self.clear_warnings && topic.note.is_some() {
-                link.perform(&LinkAction::ClearWarningsIf(vec![topic.precondition()]))?;
+        let topics = self.selection.of(&status)?;
+        let mut sides = Sides {
+            mirror: Side::open(&self.args.cluster_args.target)?,
+            source: Side::open(&self.source.target(&status)).context(SourceUnreachable)?,
+        };
+
+        let mut pairs = Vec::new();
+        for mirror in &topics {
+            if mirror.state == TopicState::Rejected {
+                notice!("{}: it is not mirrored", mirror.topic);
+                failed.push(mirror.topic.clone());
+            } else {
+                let source_name = Arc::from(status.prefixes.source_name(&mirror.topic));
+                pairs.push(TopicPair {
+                    mirror,
+                    source_name,
+                });
             }
+        }
+
+        let mut rows = Vec::new();
+        let mut cleared = Vec::new();
+        for pairs in pairs.chunks(TOPICS_PER_STEP) {
+            let comparisons = compare_apart_on_error(pairs, &mut sides)?;
+            for (pair, comparison) in pairs.iter().zip(comparisons) {
+                rows.extend(comparison.rows);
+                if let Err(error) = comparison.verdict {
+                    notice!("{}: {error:#}", pair.mirror.topic);
+                    failed.push(pair.mirror.topic.clone());
+                } else if self.clear_warnings && pair.mirror.note.is_some() {
+                    cleared.push(pair.mirror.precondition());
+                }
+            }
+        }
+        if !cleared.is_empty() {
+            link.perform(&LinkAction::ClearWarningsIf(cleared))?;
         }
         Ok(rows)
     }
 }
 
-/// Adds a row for each partition. Fails unless all partitions are equal.
-fn compare_topic(
-    topic: &TopicStatus,
-    mirror_side: &mut Side,
-    source_side: &mut Side,
+/// Compares `topics` together. If a request fails, compares them in two halves, so that the error
+/// ends up with the topic that causes it. Fails if a cluster cannot be reached at all.
+fn compare_apart_on_error(
+    topics: &[TopicPair<'_>],
+    sides: &mut Sides,
+) -> anyhow::Result<Vec<TopicComparison>> {
+    let error = match compare_topics(topics, sides) {
+        Ok(comparisons) => return Ok(comparisons),
+        Err(error) => error,
+    };
+    if topics.len() == 1 {
+        return Ok(vec![TopicComparison {
+            rows: Vec::new(),
+            verdict: Err(error),
+        }]);
+    }
+    block_on(sides.mirror.client.describe_brokers())?;
+    block_on(sides.source.client.describe_brokers()).context(SourceUnreachable)?;
+
+    let (first, second) = topics.split_at(topics.len() / 2);
+    let mut comparisons = compare_apart_on_error(first, sides)?;
+    comparisons.extend(compare_apart_on_error(second, sides)?);
+    Ok(comparisons)
+}
+
+/// Returns the comparison of each of `topics`, in order.
+fn compare_topics(
+    topics: &[TopicPair<'_>],
+    sides: &mut Sides,
+) -> anyhow::Result<Vec<TopicComparison>> {
+    let rules = read_rules(topics, sides)?;
+
+    // List the partitions that both sides have.
+    let source_names = Vec::from_iter(topics.iter().map(|topic| &*topic.source_name));
+    let source_cluster = block_on(sides.source.client.describe(Some(&source_names)))?;
+    let mut source_counts = Vec::new();
+    let mut mirror_partitions = Vec::new();
+    let mut source_partitions = Vec::new();
+    let mut handover_offsets = Vec::new();
+    for topic in topics {
+        let name = &topic.source_name;
+        let at_source = source_cluster.topics.get(name);
+        let at_source = at_source.with_context(|| format!("the source has no topic {name}"))?;
+        Error::check(at_source.error, None, || {
+            format!("the source's topic {name}")
+        })?;
+
+        let source_count = at_source.partitions.len();
+        source_counts.push(source_count);
+        for index in 0..source_count.min(partition_count(topic.mirror)) {
+            let handover = topic.mirror.handovers.get(index);
+            handover_offsets.push(handover.map(|handover| handover.offset));
+            mirror_partitions.push(TopicPartition::new(&*topic.mirror.topic, index as i32));
+            source_partitions.push(TopicPartition::new(Arc::clone(name), index as i32));
+        }
+    }
+
+    let mirror_logs = sides.mirror.logs(mirror_partitions)?;
+    let source_logs = sides.source.logs(source_partitions)?;
+    let logs = mirror_logs.into_iter().zip(source_logs);
+    let mut logs = Vec::from_iter(
+        logs.zip(handover_offsets)
+            .map(|((mirror, source), handover)| LogPair::new(mirror, source, handover)),
+    );
+    compare_batches(&mut logs, sides)?;
+
+    let mut remaining = logs.as_slice();
+    let mut comparisons = Vec::new();
+    for ((topic, rules), source_count) in topics.iter().zip(rules).zip(source_counts) {
+        let mirror_count = partition_count(topic.mirror);
+        let (own_logs, later_logs) = remaining.split_at(source_count.min(mirror_count));
+        remaining = later_logs;
+
+        let mut rows = Vec::new();
+        let mut verdict = judge_topic(own_logs, rules, sides, &mut rows);
+        if mirror_count != source_count {
+            let count = counted(source_count, "partition");
+            verdict = Err(anyhow!(
+                "the source has {count}, but the mirror has {mirror_count}"
+            ));
+        }
+        comparisons.push(TopicComparison { rows, verdict });
+    }
+    Ok(comparisons)
+}
+
+/// Returns the number of partitions that are or were mirrored.
+fn partition_count(mirror: &TopicStatus) -> usize {
+    match mirror.state {
+        TopicState::Promoted => mirror.handovers.len(),
+        _ => mirror.partitions.len(),
+    }
+}
+
+/// Returns the rules for each of `topics`, in order.
+fn read_rules(topics: &[TopicPair<'_>], sides: &mut Sides) -> anyhow::Result<Vec<ComparisonRules>> {
+    let names = Vec::from_iter(topics.iter().map(|topic| &*topic.mirror.topic));
+    let mirror_client = &mut sides.mirror.client;
+    let policies = block_on(mirror_client.topic_config_values(&names, "cleanup.policy"))?;
+
+    let promoted = topics
+        .iter()
+        .filter(|topic| topic.mirror.state == TopicState::Promoted);
+    let promoted = Vec::from_iter(promoted.map(|topic| &*topic.source_name));
+    let mut source_configs = BTreeMap::new();
+    if !promoted.is_empty() {
+        source_configs = block_on(sides.source.client.configs_of(&promoted))?;
+    }
+
+    let mut rules = Vec::new();
+    for topic in topics {
+        let policy = policies.get(&topic.mirror.topic);
+        let configs = source_configs.remove(&*topic.source_name).transpose()?;
+        let is_source_mirror = configs
+            .iter()
+            .flatten()
+            .any(|config| config.name == SOURCE_CONFIG);
+        rules.push(ComparisonRules {
+            is_compacted: policy.is_some_and(|policy| policy.contains("compact")),
+            source_tail_counts_as_missing: topic.mirror.state == TopicState::Promoted
+                && !is_source_mirror,
+        });
+    }
+    Ok(rules)
+}
+
+/// Adds a row for each partition of one topic. Fails unless all partitions are equal.
+fn judge_topic(
+    logs: &[LogPair],
+    rules: ComparisonRules,
+    sides: &Sides,
     rows: &mut Vec<Row>,
 ) -> anyhow::Result<()> {
-    ensure!(topic.state != TopicState::Rejected, "it is not mirrored");
-
-    let policy = block_on(
-        mirror_side
-            .client
-            .topic_config_value(&topic.topic, "cleanup.policy"),
-    )?;
-    let is_compacted = policy.is_some_and(|policy| policy.contains("compact"));
-    let source_partitions = block_on(source_side.client.topic(&source_side.topic))?
-        .partitions
-        .len() as i32;
-    let mirror_partitions = match topic.state {
-        TopicState::Promoted => topic.handovers.len() as i32,
-        _ => topic.partitions.len() as i32,
-    };
-    let rules = ComparisonRules {
-        is_compacted,
-        source_tail_counts_as_missing: topic.state == TopicState::Promoted
-            && !source_side.is_mirror()?,
-    };
-
-    let progress = Progress::steps(
-        "comparing",
-        (f64::from(mirror_partitions) * STEPS_PER_PARTITION) as u64,
-    );
     let mut differing_partitions = 0;
-    for index in 0..mirror_partitions.min(source_partitions) {
-        let comparison =
-            compare_partition(topic, index, rules, mirror_side, source_side, &progress)?;
+    for pair in logs {
+        let comparison = judge_partition(pair, rules, sides)?;
         if !matches!(comparison.outcome, Outcome::Equal | Outcome::EqualByKey) {
             differing_partitions += 1;
         }
@@ -201,8 +374,8 @@ fn compare_topic(
             Outcome::MissingFrom(offset) => format!("lacks the source's offsets from {offset}"),
         };
         rows.push(vec![
-            json!(topic.topic),
-            json!(index),
+            json!(*pair.mirror.partition.topic),
+            json!(pair.mirror.partition.partition),
             json!(comparison.compared.start),
             json!(comparison.compared.end),
             json!(comparison.equal_batches),
@@ -212,11 +385,6 @@ fn compare_topic(
     }
 
     ensure!(
-        mirror_partitions == source_partitions,
-        "the source has {}, but the mirror has {mirror_partitions}",
-        counted(source_partitions, "partition")
-    );
-    ensure!(
         differing_partitions == 0,
         "it differs in {}",
         counted(differing_partitions, "partition")
@@ -224,36 +392,16 @@ fn compare_topic(
     Ok(())
 }
 
-/// Compares one partition of a mirror with the same partition of its source.
-fn compare_partition(
-    topic: &TopicStatus,
-    index: i32,
+/// Returns the result for a partition whose batches have been compared.
+fn judge_partition(
+    pair: &LogPair,
     rules: ComparisonRules,
-    mirror_side: &mut Side,
-    source_side: &mut Side,
-    progress: &Progress,
+    sides: &Sides,
 ) -> anyhow::Result<PartitionComparison> {
-    // Find the mirrored offsets that neither side has deleted. After a promotion, the mirrored
-    // offsets end at the handover.
-    let mirror_log = mirror_side.offsets(index)?;
-    let source_log = source_side.offsets(index)?;
-    let handover_offset = topic
-        .handovers
-        .get(index as usize)
-        .map(|handover| handover.offset);
-    let mirrored_end = handover_offset.unwrap_or(mirror_log.end);
-    let mirrored = mirror_log.start.max(source_log.start).min(mirrored_end)..mirrored_end;
-
-    progress.set_status(&format!("{}-{index}", topic.topic));
-    let on_offset = |offset: i64| {
-        let fraction =
-            offset.abs_diff(mirrored.start) as f64 / mirrored.end.abs_diff(mirrored.start) as f64;
-        progress.set_position(((f64::from(index) + fraction) * STEPS_PER_PARTITION) as u64);
-    };
-    let BatchComparison {
-        equal_batches,
-        mut first_difference,
-    } = compare_batches(mirror_side, source_side, index, mirrored.clone(), on_offset)?;
+    let mirror_log = &pair.mirror.offsets;
+    let source_log = &pair.source.offsets;
+    let mirrored = &pair.mirrored;
+    let mut first_difference = pair.differs.then_some(pair.position);
 
     // Compaction rewrites batches, so compare a compacted topic again by key. Compaction does not
     // lower a log's end offset, so it cannot explain a mirror that extends past its source.
@@ -264,12 +412,12 @@ fn compare_partition(
         KeyComparison {
             compared_end,
             first_difference,
-        } = compare_keys(mirror_side, source_side, index, mirrored.clone())?;
+        } = compare_keys(pair, sides)?;
     }
 
     // A mirror that is not promoted must not start after its source, or end before the source
     // starts.
-    if handover_offset.is_none()
+    if pair.handover_offset.is_none()
         && (mirror_log.start > source_log.start || mirror_log.end < source_log.start)
     {
         first_difference = Some(source_log.start.min(mirror_log.start));
@@ -284,58 +432,91 @@ fn compare_partition(
     };
     Ok(PartitionComparison {
         compared: mirrored.start..compared_end,
-        equal_batches,
-        lag: tailwater_client::Lag::new(compared_end, source_log.start..source_log.end).offsets(),
+        equal_batches: pair.equal_batches,
+        lag: tailwater_client::Lag::new(compared_end, source_log.clone()).offsets(),
         outcome,
     })
 }
 
-/// The result of comparing a partition batch by batch.
-struct BatchComparison {
-    /// The number of leading batches that are equal.
-    equal_batches: u64,
-    /// The offset of the first batch that differs.
-    first_difference: Option<i64>,
+/// Compares the batches of each partition, up to its first difference.
+fn compare_batches(logs: &mut [LogPair], sides: &mut Sides) -> anyhow::Result<()> {
+    let total = logs.len();
+    let progress = Progress::steps("comparing", (total as f64 * STEPS_PER_PARTITION) as u64);
+    let mut waiting = logs.iter_mut().filter(|pair| !pair.is_done());
+    let mut active = Vec::<&mut LogPair>::new();
+    let mut finished = 0;
+    loop {
+        active.extend(waiting.by_ref().take(PARTITIONS_PER_FETCH - active.len()));
+        let Some(first) = active.first() else {
+            return Ok(());
+        };
+        progress.set_status(&first.mirror.partition.to_string());
+
+        let mirror_logs = active
+            .iter_mut()
+            .map(|pair| (&mut pair.mirror, pair.position));
+        let mirrors_ended = sides.mirror.fetch_batches(mirror_logs)?;
+        let source_logs = active
+            .iter_mut()
+            .map(|pair| (&mut pair.source, pair.position));
+        let sources_ended = sides.source.fetch_batches(source_logs)?;
+        for pair in &mut active {
+            // Both sides have the offset at `position`, so a missing batch is a difference.
+            pair.differs = mirrors_ended.contains(&pair.mirror.partition)
+                || sources_ended.contains(&pair.source.partition);
+            pair.compare_fetched();
+        }
+
+        finished += active.extract_if(.., |pair| pair.is_done()).count();
+        let fractions: f64 = active.iter().map(|pair| pair.fraction_done()).sum();
+        progress.set_position(((finished as f64 + fractions) * STEPS_PER_PARTITION) as u64);
+    }
 }
 
-/// Compares the batches in `remaining`, up to the first difference. Calls `on_offset` before each
-/// batch.
-fn compare_batches(
-    mirror_side: &mut Side,
-    source_side: &mut Side,
-    index: i32,
-    mut remaining: Range<i64>,
-    on_offset: impl Fn(i64),
-) -> anyhow::Result<BatchComparison> {
-    let mut mirror_batches = VecDeque::new();
-    let mut source_batches = VecDeque::new();
-    let mut equal_batches = 0;
-    while !remaining.is_empty() {
-        on_offset(remaining.start);
-        if mirror_batches.is_empty() {
-            mirror_batches = mirror_side.batches(index, remaining.start)?;
+impl LogPair {
+    fn new(mirror: Log, source: Log, handover_offset: Option<i64>) -> Self {
+        // After a promotion, the mirrored offsets end at the handover.
+        let end = handover_offset.unwrap_or(mirror.offsets.end);
+        let start = mirror.offsets.start.max(source.offsets.start).min(end);
+        Self {
+            mirror,
+            source,
+            handover_offset,
+            mirrored: start..end,
+            position: start,
+            equal_batches: 0,
+            differs: false,
         }
-        if source_batches.is_empty() {
-            source_batches = source_side.batches(index, remaining.start)?;
-        }
-
-        match (mirror_batches.pop_front(), source_batches.pop_front()) {
-            (Some(copy), Some(original)) if copy == original => {
-                remaining.start = copy.header.next_offset()
-            }
-            _ => {
-                return Ok(BatchComparison {
-                    equal_batches,
-                    first_difference: Some(remaining.start),
-                });
-            }
-        }
-        equal_batches += 1;
     }
-    Ok(BatchComparison {
-        equal_batches,
-        first_difference: None,
-    })
+
+    fn is_done(&self) -> bool {
+        self.differs || self.position >= self.mirrored.end
+    }
+
+    fn fraction_done(&self) -> f64 {
+        let Range { start, end } = self.mirrored;
+        self.position.abs_diff(start) as f64 / end.abs_diff(start) as f64
+    }
+
+    /// Compares batches until one side has to fetch more.
+    fn compare_fetched(&mut self) {
+        while !self.is_done()
+            && let Some(copy) = self.mirror.batches.front()
+            && let Some(original) = self.source.batches.front()
+        {
+            self.differs = copy != original;
+            if !self.differs {
+                self.position = copy.header.next_offset();
+                self.equal_batches += 1;
+                self.mirror.batches.pop_front();
+                self.source.batches.pop_front();
+            }
+        }
+        if self.is_done() {
+            self.mirror.batches = VecDeque::new();
+            self.source.batches = VecDeque::new();
+        }
+    }
 }
 
 /// The result of comparing a partition key by key.
@@ -354,14 +535,10 @@ struct KeySnapshot {
 }
 
 /// Compares the last committed record of each key.
-fn compare_keys(
-    mirror_side: &Side,
-    source_side: &Side,
-    index: i32,
-    mirrored: Range<i64>,
-) -> anyhow::Result<KeyComparison> {
-    let mirror = mirror_side.keys(index, mirrored.start)?;
-    let source = source_side.keys(index, mirrored.start)?;
+fn compare_keys(pair: &LogPair, sides: &Sides) -> anyhow::Result<KeyComparison> {
+    let mirrored = &pair.mirrored;
+    let mirror = sides.mirror.keys(&pair.mirror.partition, mirrored.start)?;
+    let source = sides.source.keys(&pair.source.partition, mirrored.start)?;
     let compared_end = mirrored.end.min(mirror.lso).min(source.lso);
 
     let differs_at = |key: &Vec<u8>| {
@@ -399,64 +576,82 @@ fn compare_keys(
 }
 
 impl Side {
-    fn open(target: &Target, topic: &str) -> anyhow::Result<Self> {
+    fn open(target: &Target) -> anyhow::Result<Self> {
         let config = Config {
             reads_uncommitted: true,
             ..target.config()?
         };
         let client = block_on(Client::connect(Thread::default(), config.clone()))?;
-        Ok(Self {
-            topic: topic.into(),
-            config,
-            client,
-        })
+        Ok(Self { config, client })
     }
 
-    fn is_mirror(&mut self) -> anyhow::Result<bool> {
-        let configs = block_on(self.client.configs(&self.topic))?;
-        Ok(configs.iter().any(|config| config.name == SOURCE_CONFIG))
-    }
-
-    fn offsets(&mut self, index: i32) -> anyhow::Result<Range<i64>> {
-        let mut at = |when| {
-            block_on(self.client.offsets_or_end(&[OffsetLookup::new(
-                Arc::clone(&self.topic),
-                index,
-                when,
-            )]))
+    /// Looks up the offsets of `partitions`.
+    fn logs(&mut self, partitions: Vec<TopicPartition>) -> anyhow::Result<Vec<Log>> {
+        let mut offsets_at = |query| {
+            let lookup = |partition: &TopicPartition| {
+                OffsetLookup::new(Arc::clone(&partition.topic), partition.partition, query)
+            };
+            let lookups = Vec::from_iter(partitions.iter().map(lookup));
+            block_on(self.client.offsets_or_end(&lookups))
         };
-        Ok(at(OffsetQuery::Earliest)?[0]..at(OffsetQuery::Latest)?[0])
+        let starts = offsets_at(OffsetQuery::Earliest)?;
+        let ends = offsets_at(OffsetQuery::Latest)?;
+
+        let logs = partitions.into_iter().zip(starts).zip(ends);
+        let logs = logs.map(|((partition, start), end)| Log {
+            partition,
+            offsets: start..end,
+            batches: VecDeque::new(),
+        });
+        Ok(logs.collect())
     }
 
-    /// Fetches batch headers starting at `offset`, each with its recomputed checksum.
-    fn batches(&mut self, index: i32, offset: i64) -> anyhow::Result<VecDeque<BatchSummary>> {
-        let bytes = block_on(self.client.batches(&self.topic, index, offset))?;
-        let found = batches(&bytes)
-            .flatten()
-            .filter(|batch| batch.header.next_offset() > offset);
-        Ok(found
-            .map(|batch| BatchSummary {
+    /// Fetches batch headers, with their recomputed checksums, for the `logs` that have none left.
+    /// Each log comes with its next offset. Returns the partitions that have no batch there.
+    fn fetch_batches<'a>(
+        &mut self,
+        logs: impl Iterator<Item = (&'a mut Log, i64)>,
+    ) -> anyhow::Result<BTreeSet<TopicPartition>> {
+        let logs = Vec::from_iter(logs.filter(|(log, _)| log.batches.is_empty()));
+        let offsets = logs.iter().map(|(log, at)| (log.partition.clone(), *at));
+        let mut fetched = block_on(self.client.batches_of(&offsets.collect()))?;
+
+        let mut ended = BTreeSet::new();
+        for (log, offset) in logs {
+            // A partition for which the response had no room is fetched again.
+            let Some(bytes) = fetched.remove(&log.partition).transpose()? else {
+                continue;
+            };
+            let found = batches(&bytes)
+                .flatten()
+                .filter(|batch| batch.header.next_offset() > offset);
+            log.batches.extend(found.map(|batch| BatchSummary {
                 header: batch.header,
                 crc: computed_crc(&bytes[batch.range]),
-            })
-            .collect())
+            }));
+            if log.batches.is_empty() {
+                ended.insert(log.partition.clone());
+            }
+        }
+        Ok(ended)
     }
 
     /// Reads the committed records starting at `from`. Returns the last record of each key, and the
     /// last stable offset.
-    fn keys(&self, index: i32, from: i64) -> anyhow::Result<KeySnapshot> {
+    fn keys(&self, partition: &TopicPartition, from: i64) -> anyhow::Result<KeySnapshot> {
+        let index = partition.partition;
         let config = Config {
             reads_uncommitted: false,
             ..self.config.clone()
         };
         let mut consumer = Consumer::new(block_on(Client::connect(Thread::default(), config))?);
         let end = block_on(consumer.client().offsets_or_end(&[OffsetLookup::new(
-            Arc::clone(&self.topic),
+            Arc::clone(&partition.topic),
             index,
             OffsetQuery::Latest,
         )]))?[0];
 
-        consumer.assign(&self.topic, index, from);
+        consumer.assign(&partition.topic, index, from);
         let mut keys = Keys::new();
         while consumer.positions().values().any(|at| *at < end) {
             for fetched in block_on(consumer.poll(Duration::from_millis(500)))? {

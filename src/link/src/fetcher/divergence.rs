@@ -3,9 +3,11 @@
 //! records before they were fetched.
 //!
 //! The fetcher calls [`continues`] for each partition of a response. If that fails,
-//! [`truncation_for`] works out where to cut or restart the local log, [`check_loss`] decides
+//! [`truncations_for`] works out where to cut or restart the local log, [`check_loss`] decides
 //! whether that is allowed, and [`truncate`] does it. The rules follow Kafka's
 //! `AbstractFetcherThread`, except for sources without topic IDs.
+
+use std::collections::BTreeMap;
 
 use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
 use tailwater_client::kafka_protocol::messages::list_offsets_request::{
@@ -35,9 +37,8 @@ const LIST_EPOCHS_FROM: i16 = 4;
 /// The first OffsetForLeaderEpoch version that consumers may use (KIP-320).
 const EPOCH_ENDS_FROM: i16 = 3;
 
-/// A result whose outer error applies to the connection and whose inner error applies to one
-/// partition.
-type PartitionResult<T> = Result<Result<T, LinkError>, Error>;
+/// A partition, and how to truncate it or why that is not known.
+pub(super) type PlannedTruncation<'a> = (&'a PartitionFetch, Result<Truncation, LinkError>);
 
 /// Returns whether the records of a fetch response, if any, continue the local log.
 pub(super) fn continues(fetch: &PartitionFetch, partition_data: &PartitionData) -> bool {
@@ -53,77 +54,106 @@ pub(super) fn continues(fetch: &PartitionFetch, partition_data: &PartitionData) 
         && !begins_late
 }
 
-/// Determines how to truncate the local log after a fetch response that does not continue it.
-pub(super) async fn truncation_for(
+/// Determines how to truncate the local logs after fetch responses that do not continue them.
+pub(super) async fn truncations_for<'a>(
     connection: &mut Connection<ShardStream>,
-    fetch: &PartitionFetch,
-    partition_data: &PartitionData,
-) -> PartitionResult<Truncation> {
-    let fetch_state = &fetch.fetch_state;
-    let diverging = &partition_data.diverging_epoch;
-    match partition_data.error_code {
-        error_code::NONE if diverging.end_offset >= 0 => Ok(Ok(
-            fetch_state.truncation_for(diverging.epoch, diverging.end_offset)
-        )),
-        // The source's log starts before the empty local log.
-        error_code::NONE => Ok(Ok(Truncation::RestartAt(partition_data.log_start_offset))),
-        // Find out on which side of the source's log the fetch offset is.
-        error_code::OFFSET_OUT_OF_RANGE => {
-            let start = list_offset(connection, fetch, EARLIEST).await?;
-            let end = list_offset(connection, fetch, LATEST).await?;
-            // Without topic IDs, a shorter source log may belong to a re-created topic.
-            let may_be_other_topic = fetch_state.source_id().is_nil();
-            Ok(start.and_then(|start| {
-                if start > fetch.position.offset || may_be_other_topic {
-                    Ok(Truncation::RestartAt(start))
-                } else {
-                    Ok(fetch_state.truncation_for(fetch.position.last_epoch, end?))
-                }
-            }))
-        }
-        code => Ok(Err(LinkError::of_code(code))),
+    diverged: &[(&'a PartitionFetch, &PartitionData)],
+) -> Result<Vec<PlannedTruncation<'a>>, Error> {
+    let mut truncations = Vec::new();
+    let mut out_of_range = Vec::new();
+    for &(fetch, partition_data) in diverged {
+        let diverging = &partition_data.diverging_epoch;
+        let truncation = match partition_data.error_code {
+            error_code::NONE if diverging.end_offset >= 0 => Ok(fetch
+                .fetch_state
+                .truncation_for(diverging.epoch, diverging.end_offset)),
+            // The source's log starts before the empty local log.
+            error_code::NONE => Ok(Truncation::RestartAt(partition_data.log_start_offset)),
+            error_code::OFFSET_OUT_OF_RANGE => {
+                out_of_range.push(fetch);
+                continue;
+            }
+            code => Err(LinkError::of_code(code)),
+        };
+        truncations.push((fetch, truncation));
     }
+    if out_of_range.is_empty() {
+        return Ok(truncations);
+    }
+
+    // Find out on which side of the source's log each fetch offset is.
+    let starts = list_offsets(connection, &out_of_range, EARLIEST).await?;
+    let ends = list_offsets(connection, &out_of_range, LATEST).await?;
+    for ((fetch, start), end) in out_of_range.into_iter().zip(starts).zip(ends) {
+        // Without topic IDs, a shorter source log may belong to a re-created topic.
+        let fetch_state = &fetch.fetch_state;
+        let may_be_other_topic = fetch_state.source_id().is_nil();
+        let truncation = start.and_then(|start| {
+            if start > fetch.position.offset || may_be_other_topic {
+                Ok(Truncation::RestartAt(start))
+            } else {
+                Ok(fetch_state.truncation_for(fetch.position.last_epoch, end?))
+            }
+        });
+        truncations.push((fetch, truncation));
+    }
+    Ok(truncations)
 }
 
-/// Queries the source for the end offset of the last local leader epoch, and returns the truncation
-/// needed. Returns `None` if the logs agree or the source cannot be queried.
-pub(super) async fn compare(
+/// Queries the source for the end offset of each partition's last local leader epoch, and returns
+/// the truncations needed. Omits the partitions whose logs agree or cannot be compared.
+pub(super) async fn compare<'a>(
     connection: &mut Connection<ShardStream>,
-    fetch: &PartitionFetch,
-) -> PartitionResult<Option<Truncation>> {
-    let PartitionFetch {
-        fetch_state,
-        position,
-    } = fetch;
+    fetches: &[&'a PartitionFetch],
+) -> Result<Vec<PlannedTruncation<'a>>, Error> {
     let is_supported = connection
         .version::<OffsetForLeaderEpochRequest>(EPOCH_ENDS_FROM)
         .is_ok_and(|version| version == EPOCH_ENDS_FROM);
-    if position.last_epoch < 0 || !is_supported {
-        return Ok(Ok(None));
+    let mut fetches = fetches.to_vec();
+    fetches.retain(|fetch| fetch.position.last_epoch >= 0);
+    if fetches.is_empty() || !is_supported {
+        return Ok(Vec::new());
     }
 
-    let partition = OffsetForLeaderPartition::default()
-        .with_partition(fetch_state.index())
-        .with_current_leader_epoch(position.leader.epoch)
-        .with_leader_epoch(position.last_epoch);
-    let topic = OffsetForLeaderTopic::default()
-        .with_topic(topic_name(&fetch_state.source_topic))
-        .with_partitions(vec![partition]);
+    let partition = |fetch: &&PartitionFetch| {
+        OffsetForLeaderPartition::default()
+            .with_partition(fetch.fetch_state.index())
+            .with_current_leader_epoch(fetch.position.leader.epoch)
+            .with_leader_epoch(fetch.position.last_epoch)
+    };
+    let topics = fetches.chunk_by(is_same_topic).map(|fetches| {
+        OffsetForLeaderTopic::default()
+            .with_topic(topic_name(&fetches[0].fetch_state.source_topic))
+            .with_partitions(fetches.iter().map(partition).collect())
+    });
     let request = OffsetForLeaderEpochRequest::default()
         .with_replica_id(BrokerId(-1))
-        .with_topics(vec![topic]);
+        .with_topics(topics.collect());
     let response = connection.call(EPOCH_ENDS_FROM, &request).await?;
 
-    let mut ends = response.topics.iter().flat_map(|topic| &topic.partitions);
-    let Some(end) = ends.next() else {
-        return Ok(Err(LinkError::Diverged(position.offset)));
-    };
-    Ok(
-        offset_result(fetch, end.error_code, end.end_offset).map(|offset| {
-            let diverges = end.leader_epoch < position.last_epoch || offset < position.offset;
-            diverges.then(|| fetch_state.truncation_for(end.leader_epoch, offset))
-        }),
-    )
+    let mut ends = BTreeMap::new();
+    for topic in &response.topics {
+        for end in &topic.partitions {
+            ends.insert((topic.topic.as_str(), end.partition), end);
+        }
+    }
+    let mut truncations = Vec::new();
+    for fetch in fetches {
+        let position = fetch.position;
+        let Some(end) = ends.get(&source_partition(fetch)) else {
+            truncations.push((fetch, Err(LinkError::Diverged(position.offset))));
+            continue;
+        };
+        let truncation = match offset_result(fetch, end.error_code, end.end_offset) {
+            Ok(offset) if end.leader_epoch < position.last_epoch || offset < position.offset => {
+                Ok(fetch.fetch_state.truncation_for(end.leader_epoch, offset))
+            }
+            Ok(_) => continue,
+            Err(problem) => Err(problem),
+        };
+        truncations.push((fetch, truncation));
+    }
+    Ok(truncations)
 }
 
 /// Fails if a truncation would remove offsets that must be kept. A mirror may lose records only
@@ -200,35 +230,54 @@ pub(super) async fn truncate(
     Ok(())
 }
 
-/// Asks the source for the partition's [`EARLIEST`] or [`LATEST`] offset.
-async fn list_offset(
+/// Asks the source for the [`EARLIEST`] or [`LATEST`] offset of each partition, in order.
+async fn list_offsets(
     connection: &mut Connection<ShardStream>,
-    fetch: &PartitionFetch,
+    fetches: &[&PartitionFetch],
     timestamp: i64,
-) -> PartitionResult<i64> {
+) -> Result<Vec<Result<i64, LinkError>>, Error> {
     let version = connection.version::<ListOffsetsRequest>(7)?;
-    let epoch = if version >= LIST_EPOCHS_FROM {
-        fetch.position.leader.epoch
-    } else {
-        -1
+    let partition = |fetch: &&PartitionFetch| {
+        let epoch = if version >= LIST_EPOCHS_FROM {
+            fetch.position.leader.epoch
+        } else {
+            -1
+        };
+        ListOffsetsPartition::default()
+            .with_partition_index(fetch.fetch_state.index())
+            .with_current_leader_epoch(epoch)
+            .with_timestamp(timestamp)
     };
-    let partition = ListOffsetsPartition::default()
-        .with_partition_index(fetch.fetch_state.index())
-        .with_current_leader_epoch(epoch)
-        .with_timestamp(timestamp);
-    let topic = ListOffsetsTopic::default()
-        .with_name(topic_name(&fetch.fetch_state.source_topic))
-        .with_partitions(vec![partition]);
+    let topics = fetches.chunk_by(is_same_topic).map(|fetches| {
+        ListOffsetsTopic::default()
+            .with_name(topic_name(&fetches[0].fetch_state.source_topic))
+            .with_partitions(fetches.iter().map(partition).collect())
+    });
     let request = ListOffsetsRequest::default()
         .with_replica_id(BrokerId(-1))
-        .with_topics(vec![topic]);
-
+        .with_topics(topics.collect());
     let response = connection.call(version, &request).await?;
-    let mut all = response.topics.iter().flat_map(|topic| &topic.partitions);
-    Ok(match all.next() {
+
+    let mut offsets = BTreeMap::new();
+    for topic in &response.topics {
+        for found in &topic.partitions {
+            offsets.insert((topic.name.as_str(), found.partition_index), found);
+        }
+    }
+    let offset_of = |fetch: &&PartitionFetch| match offsets.get(&source_partition(fetch)) {
         Some(found) => offset_result(fetch, found.error_code, found.offset),
         None => Err(LinkError::Diverged(fetch.position.offset)),
-    })
+    };
+    Ok(fetches.iter().map(offset_of).collect())
+}
+
+fn is_same_topic(first: &&PartitionFetch, second: &&PartitionFetch) -> bool {
+    first.fetch_state.topic == second.fetch_state.topic
+}
+
+/// Returns the topic name and the index by which the source's responses identify a partition.
+fn source_partition(fetch: &PartitionFetch) -> (&str, i32) {
+    (&fetch.fetch_state.source_topic, fetch.fetch_state.index())
 }
 
 /// Converts the error code and offset of a source response into a result.

@@ -12,6 +12,7 @@
 mod divergence;
 mod verify;
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -29,6 +30,8 @@ use tailwater_record::BatchRange;
 use tailwater_shards::{Instant, now, sleep, yield_now};
 use uuid::Uuid;
 
+use self::divergence::PlannedTruncation;
+use crate::concurrency::run_concurrently;
 use crate::error::LinkError;
 use crate::fetch_state::{Claim, MirrorFetchState, PartitionFetch, SourceOffsets};
 use crate::session::{FETCH_MAX_WAIT, IDS_FROM, Session};
@@ -59,7 +62,7 @@ struct Fetcher {
 /// The fetched records of one partition.
 struct FetchedBatches<'a> {
     fetch: &'a PartitionFetch,
-    _claim: Claim<'a>,
+    claim: Claim<'a>,
     source: SourceOffsets,
     records: Bytes,
     /// The batches of `records` whose offsets and epochs are valid.
@@ -259,14 +262,9 @@ impl Fetcher {
         }
 
         self.append_fetched(fetched_batches, requested_at).await?;
-        for (fetch, partition_data) in diverged {
-            let truncation = Box::pin(divergence::truncation_for(
-                connection,
-                fetch,
-                partition_data,
-            ))
-            .await?;
-            self.truncate(fetch, truncation).await;
+        if !diverged.is_empty() {
+            let truncations = Box::pin(divergence::truncations_for(connection, &diverged)).await?;
+            self.truncate_all(truncations).await;
         }
         Ok(())
     }
@@ -292,14 +290,24 @@ impl Fetcher {
         }
 
         // Append to all partitions before waiting for any, so that they share one fsync.
-        let mut bytes_since_yield = 0;
+        let bytes_since_yield = &Cell::new(0);
+        let mut slow_appends = Vec::new();
         for fetched in &mut fetched_batches {
-            if let Err(problem) = fetched.append(&mut bytes_since_yield).await {
+            if fetched.may_wait_before_append() {
+                slow_appends.push(async move {
+                    if let Err(problem) = fetched.append(bytes_since_yield).await {
+                        fetched.problem = Some(problem);
+                    }
+                });
+            } else if let Err(problem) = fetched.append(bytes_since_yield).await {
                 fetched.problem = Some(problem);
             }
         }
+        run_concurrently(slow_appends).await;
 
         let deadline = now() + REPLICATION_WAIT_MAX;
+        let this = &*self;
+        let mut failures = Vec::new();
         for fetched in fetched_batches {
             let fetch_state = &fetched.fetch.fetch_state;
             let replica = &fetched.fetch.fetch_state.replica;
@@ -316,19 +324,25 @@ impl Fetcher {
                     .await;
             }
             match fetched.problem.or(synced.err().map(LinkError::from)) {
-                Some(problem) => self.fail(fetched.fetch, problem).await,
+                Some(problem) => failures.push(async move {
+                    this.fail(fetched.fetch, problem).await;
+                    drop(fetched.claim);
+                }),
                 None => fetch_state.succeed(),
             }
         }
+        run_concurrently(failures).await;
         Ok(())
     }
 
+    /// Truncates many partitions at the same time.
+    async fn truncate_all(&self, truncations: Vec<PlannedTruncation<'_>>) {
+        let steps = truncations.into_iter();
+        run_concurrently(steps.map(|(fetch, truncation)| self.truncate(fetch, truncation))).await;
+    }
+
     /// Applies a truncation if it is allowed, or else fails the partition.
-    async fn truncate(
-        &mut self,
-        fetch: &PartitionFetch,
-        truncation: Result<Truncation, LinkError>,
-    ) {
+    async fn truncate(&self, fetch: &PartitionFetch, truncation: Result<Truncation, LinkError>) {
         self.session.reset();
         let Some(_claim) = fetch.claim() else {
             return;
@@ -353,7 +367,7 @@ impl Fetcher {
     /// Some problems would disappear from view if the fetcher just retried. A source that has lost
     /// records, for example, soon has new records at the same offsets. For those problems, this
     /// also *holds* the topic, which stops its mirroring until an operator decides.
-    async fn fail(&mut self, fetch: &PartitionFetch, problem: LinkError) {
+    async fn fail(&self, fetch: &PartitionFetch, problem: LinkError) {
         // A replica that is moving to another shard, or has stopped leading, is not fetched anyway.
         // If it continues here, nothing is wrong with it.
         if problem == LinkError::Local(BrokerError::NotLeaderOrFollower) {
@@ -445,7 +459,7 @@ impl<'a> FetchedBatches<'a> {
         let (batches, problem) = validate::valid_prefix(&records, expected);
         Self {
             fetch,
-            _claim: claim,
+            claim,
             source,
             records,
             batches,
@@ -462,6 +476,17 @@ impl<'a> FetchedBatches<'a> {
             .map_or(-1, |batch| batch.header.partition_leader_epoch);
         let epoch = self.fetch.position.leader.epoch.max(last);
         (epoch > replica.source_epoch()).then(|| replica.epoch_change(epoch))
+    }
+
+    /// Returns whether [`Self::append`] may first have to truncate the log or record a warning.
+    fn may_wait_before_append(&self) -> bool {
+        let replica = &self.fetch.fetch_state.replica;
+        let end = self.fetch.position.offset;
+        self.batches.first().is_some_and(|first| {
+            first.header.base_offset < end
+                || replica.last_epoch() > Some(first.header.partition_leader_epoch)
+                || validate::are_compacted(&self.batches, end)
+        })
     }
 
     /// Returns whether the mirror has lagged for longer than `delete.retention.ms`, so that the
@@ -482,7 +507,7 @@ impl<'a> FetchedBatches<'a> {
 
     /// Appends the validated batches. `bytes_since_yield` counts the bytes appended since the task
     /// last yielded.
-    async fn append(&self, bytes_since_yield: &mut usize) -> Result<(), LinkError> {
+    async fn append(&self, bytes_since_yield: &Cell<usize>) -> Result<(), LinkError> {
         let fetch_state = &self.fetch.fetch_state;
         let replica = &self.fetch.fetch_state.replica;
         let mut end = self.fetch.position.end();
@@ -539,9 +564,9 @@ impl<'a> FetchedBatches<'a> {
             }
             fetch_state.set_newest_timestamp(header.max_timestamp);
 
-            *bytes_since_yield += range.len() + BATCH_COST_BYTES;
-            if *bytes_since_yield >= STEP_BYTES {
-                *bytes_since_yield = 0;
+            bytes_since_yield.update(|bytes| bytes + range.len() + BATCH_COST_BYTES);
+            if bytes_since_yield.get() >= STEP_BYTES {
+                bytes_since_yield.set(0);
                 yield_now().await;
             }
         }

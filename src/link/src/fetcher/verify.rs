@@ -7,6 +7,7 @@
 //! mirror's last offset, and compares it with the local batch. If a tiered mirror no longer has
 //! that batch on its disk, it is read from the *bucket* (the object store).
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tailwater_broker::Broker;
@@ -21,6 +22,7 @@ use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Instant, now, timeout};
 
 use super::{Fetcher, divergence, match_responses, record_bytes};
+use crate::concurrency::run_concurrently;
 use crate::error::LinkError;
 use crate::fetch_state::PartitionFetch;
 use crate::session::{DIVERGENCE_FROM, last_batch_request};
@@ -48,17 +50,26 @@ impl Fetcher {
         fetches: &[PartitionFetch],
         version: i16,
     ) -> Result<bool, LinkError> {
-        let mut were_verified = true;
-        let mut pending = Vec::new();
-        for fetch in fetches.iter().filter(|fetch| !fetch.is_verified()) {
-            were_verified = false;
+        let unverified = Vec::from_iter(fetches.iter().filter(|fetch| !fetch.is_verified()));
+        if unverified.is_empty() {
+            return Ok(true);
+        }
 
-            // An old source does not report a divergence in fetch responses, so it has to be asked.
-            if version < DIVERGENCE_FROM
-                && let Some(truncation) = divergence::compare(connection, fetch).await?.transpose()
-            {
-                self.truncate(fetch, truncation).await;
-            } else if fetch.fetch_state.replica.is_empty()
+        // An old source does not report a divergence in fetch responses, so it has to be asked.
+        let mut diverged = BTreeSet::new();
+        if version < DIVERGENCE_FROM {
+            let truncations = divergence::compare(connection, &unverified).await?;
+            let fetches = truncations.iter().map(|(fetch, _)| fetch);
+            diverged.extend(fetches.map(|fetch| fetch.fetch_state.replica.tp()));
+            self.truncate_all(truncations).await;
+        }
+
+        let mut pending = Vec::new();
+        for fetch in unverified {
+            if diverged.contains(&fetch.fetch_state.replica.tp()) {
+                continue;
+            }
+            if fetch.fetch_state.replica.is_empty()
                 || mutant::is_injected(Mutant::SourceForkIgnored)
             {
                 // An empty log has nothing to compare. The mutant is a deliberate bug, which only
@@ -73,7 +84,7 @@ impl Fetcher {
             self.compare_last_batches(connection, &pending, version)
                 .await?;
         }
-        Ok(were_verified)
+        Ok(false)
     }
 
     /// Checks the partitions with new records once more, because a fetch by name may have read a
@@ -130,40 +141,51 @@ impl Fetcher {
             records.any(|bytes| batches(bytes).next().is_some_and(|batch| batch.is_ok()));
 
         let deadline = now() + BUCKET_WAIT_MAX;
-        for (fetch, data) in pending.iter().zip(&responses) {
-            // Take exclusive access to the partition. This fails if its leader or log end has
-            // changed since the request.
-            let Some(_claim) = fetch.claim() else {
-                continue;
-            };
-            let fetch_state = &fetch.fetch_state;
-            let end = fetch.position.offset;
-            let compared = compare_last_batch(&self.shard.broker, fetch, *data, version, deadline);
-            let compared = compared.await;
-
-            // If the replica has left this shard during the read, the read may have found nothing.
-            if !fetch_state.replica.follows() {
-                continue;
-            }
-
-            let result = match compared {
-                Ok(Comparison::Passed) => Ok(()),
-                Ok(Comparison::NoBatch) if may_be_cut => continue,
-                // No comparison is possible. Record a warning for the operator, and go on
-                // mirroring.
-                Ok(Comparison::NoBatch | Comparison::Removed) => {
-                    fetch_state.warn(|marks| marks.uncompared = Some(end)).await
-                }
-                Err(problem) => Err(problem),
-            };
-            match result {
-                Ok(()) => fetch_state.set_verified(Some(fetch.position.leader)),
-                Err(problem) => self.fail(fetch, problem).await,
-            }
-        }
+        let steps = pending.iter().zip(&responses).map(|(fetch, data)| {
+            self.verify_last_batch(fetch, *data, version, may_be_cut, deadline)
+        });
+        run_concurrently(steps).await;
 
         self.shard.throttle(record_bytes(&responses)).await;
         Ok(())
+    }
+
+    /// Verifies or fails one partition, unless it has no batch in a response that `may_be_cut`.
+    async fn verify_last_batch(
+        &self,
+        fetch: &PartitionFetch,
+        data: Option<&PartitionData>,
+        version: i16,
+        may_be_cut: bool,
+        deadline: Instant,
+    ) {
+        // Take exclusive access to the partition. This fails if its leader or log end has changed
+        // since the request.
+        let Some(_claim) = fetch.claim() else {
+            return;
+        };
+        let fetch_state = &fetch.fetch_state;
+        let end = fetch.position.offset;
+        let compared = compare_last_batch(&self.shard.broker, fetch, data, version, deadline).await;
+
+        // If the replica has left this shard during the read, the read may have found nothing.
+        if !fetch_state.replica.follows() {
+            return;
+        }
+
+        let result = match compared {
+            Ok(Comparison::Passed) => Ok(()),
+            Ok(Comparison::NoBatch) if may_be_cut => return,
+            // No comparison is possible. Record a warning for the operator, and go on mirroring.
+            Ok(Comparison::NoBatch | Comparison::Removed) => {
+                fetch_state.warn(|marks| marks.uncompared = Some(end)).await
+            }
+            Err(problem) => Err(problem),
+        };
+        match result {
+            Ok(()) => fetch_state.set_verified(Some(fetch.position.leader)),
+            Err(problem) => self.fail(fetch, problem).await,
+        }
     }
 }
 

@@ -1,129 +1,90 @@
 //! Copies committed offsets from a link's *source*, the cluster whose topics it mirrors. Each node
-//! runs one such task, on shard 0, for the groups that it coordinates. Mirrors have the same
-//! offsets as their source, so no translation is needed.
+//! runs one such task, on shard 0, for the groups that it coordinates.
 //!
-//! Each round finds how far every partition is mirrored, reads each selected group's offsets on the
-//! source, and commits them to the local group. The rules are:
+//! A round has three steps, and none of them makes a round trip for each group:
 //!
-//! - A synced offset never exceeds the mirrored data.
-//! - A local group's offset moves backwards only if the source group's offset did.
-//! - A group with local members is not modified. It is reported if it is behind.
-//! - A *promotion* ends the mirroring of a topic and makes it writable. The topic's offsets keep
-//!   moving forward, up to where mirroring ended, until this process exits. A group may be the last
-//!   client to leave the source.
-//! - A share group's start offsets are treated as its committed offsets.
+//! 1. `snapshot` reads the groups' offsets from the source.
+//! 2. `ends` reads where the source's partitions end, and says when the mirrors have got there.
+//!    Only then are the offsets safe, because everything that the groups had written is here.
+//! 3. `copier` commits the offsets, through `local`.
+//!
+//! If the mirrors lag, the snapshot stays *pending* for later rounds. A newer one does not replace
+//! it, because mirrors that are always a little behind would never reach the newest ends. The task
+//! thus holds at most two snapshots.
+//!
+//! A switchover cannot wait for a mirror that has stopped, and that it leaves behind. Its round
+//! copies the offsets in the *switching* topics once all other mirrors have caught up.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod copier;
+mod ends;
+mod local;
+mod snapshot;
+
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_broker::Broker;
+use tailwater_backoff::Backoff;
 use tailwater_broker::link::LinkReport;
-use tailwater_client::{Client, Commit, TopicPartition};
-use tailwater_client_shards::OnShard;
-use tailwater_group::{
-    CommitOffsets, FetchOffsets, GroupError, ListGroups, OffsetSelection, OffsetToCommit,
-    OffsetsChange, Reply, Request, TopicIdPartition, TopicRef,
-};
-use tailwater_metadata::SHARE_FEATURE;
-use tailwater_metadata::link::{Pattern, TopicState};
+use tailwater_metadata::link::{LinkStatus, Pattern};
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{now, sleep, yield_now};
+use tailwater_shards::{now, sleep};
 use uuid::Uuid;
 
+use self::copier::Copier;
+use self::ends::{Obstacle, SourceEnds};
+use self::snapshot::{Snapshot, SyncedTopics};
 use crate::error::LinkError;
 use crate::shard::ShardLink;
 use crate::shared_state::{Routes, TICK};
 use crate::source::CachedClient;
 
-/// The longest wait for a local coordinator to load.
-const LOAD_WAIT_MAX: Duration = Duration::from_secs(5);
-
-/// The end of the mirrored data in a partition.
-#[derive(Debug, Clone, Copy)]
-struct MirroredEnd {
-    /// The id of the local topic, which may be deleted and re-created during a pass.
-    topic: Uuid,
-    end: i64,
-    is_promoted: bool,
-}
-
-/// A group's committed offset at the source, and the same offset clamped to the end of the mirrored
-/// data.
-#[derive(Debug, Clone, Copy)]
-struct SourceOffset {
-    at_source: i64,
-    clamped: i64,
-}
-
-impl SourceOffset {
-    /// Returns whether to commit this offset locally. `before` is the offset seen by the previous
-    /// sync, and `local` is the local group's offset. `had_members` says whether the local group
-    /// has ever had a member.
-    fn should_commit(
-        self,
-        before: Option<SourceOffset>,
-        local: Option<i64>,
-        mirrored: MirroredEnd,
-        had_members: bool,
-    ) -> bool {
-        let is_ahead = local.is_none_or(|local| self.clamped > local);
-
-        // After a promotion local consumers own the offset, so follow only the source's progress.
-        if mirrored.is_promoted {
-            return is_ahead
-                && before.map_or(local.is_none(), |before| self.clamped > before.clamped);
-        }
-
-        // Follow a rewind on the source, such as from 900 back to 100. The first sync has no
-        // earlier offset to compare with. If the local group never had members, only an earlier
-        // sync can have committed its 900, so the source must have been rewound.
-        let was_rewound = before.map_or(!had_members, |before| self.at_source < before.at_source);
-        is_ahead || (was_rewound && local != Some(self.clamped))
-    }
-}
-
-/// A group that this node coordinates.
-#[derive(Clone, Copy)]
-struct Group<'a> {
-    name: &'a str,
-    is_share: bool,
-}
-
-impl<'a> Group<'a> {
-    /// `kind` is the group's type in ListGroups.
-    fn new(name: &'a str, kind: &str) -> Self {
-        let is_share = kind.eq_ignore_ascii_case("share");
-        Self { name, is_share }
-    }
-}
+/// How long a round waits for the mirrors before it leaves its snapshot pending.
+const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The same for a switchover, which requests another round afterwards.
+const SWITCHING_WAIT_MAX: Duration = Duration::from_secs(10);
+/// The pause between two looks at the mirrors. Each look queries every node.
+const CATCH_UP_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(40), Duration::from_millis(500));
 
 /// The state of the offset sync.
 struct Offsets {
     link: Rc<ShardLink>,
-    broker: Broker,
+    client: CachedClient,
+    copier: Copier,
     /// The topics that have been mirrored since this process started.
-    topics: BTreeSet<Uuid>,
-    /// The offsets seen by the previous sync, by group. Limited by the number of groups at the
-    /// source.
-    seen: BTreeMap<String, BTreeMap<TopicPartition, SourceOffset>>,
-    /// A group with a local offset that is ahead of the source's, or that the source lacks, as
-    /// found by this sync.
-    group_ahead: Option<String>,
+    mirrored: BTreeSet<Uuid>,
+    /// The oldest snapshot that still waits for the mirrors.
+    pending: Option<Snapshot>,
+    /// A mirror for which the snapshot of the last round waits.
+    obstacle: Option<Obstacle>,
+}
+
+/// What a round works on.
+struct Round<'a> {
+    routes: &'a Routes,
+    groups: &'a Pattern,
+    topics: SyncedTopics,
+    /// The local IDs of `topics`.
+    topic_ids: BTreeSet<Uuid>,
+    /// The local IDs of the mirrors that a switchover is about to promote.
+    switching: BTreeSet<Uuid>,
+    /// Whether an operator's command waits for the round.
+    is_requested: bool,
 }
 
 /// Runs the offset sync until it is dropped.
 pub(crate) async fn run(link: Rc<ShardLink>) {
     let mut offsets = Offsets {
         link: Rc::clone(&link),
-        broker: link.broker.clone(),
-        topics: BTreeSet::new(),
-        seen: BTreeMap::new(),
-        group_ahead: None,
+        client: CachedClient::default(),
+        copier: Copier::new(link.broker.clone()),
+        mirrored: BTreeSet::new(),
+        pending: None,
+        obstacle: None,
     };
     let rounds = &link.offset_rounds;
-    let mut client = CachedClient::default();
     let mut ended = now();
     loop {
         rounds.pause(TICK).await;
@@ -136,498 +97,216 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
             continue;
         }
 
-        rounds.start();
+        let round = rounds.start();
+        let switching = link.requested_syncs.switching_in(round);
         let mut report = LinkReport::default();
+        let mut outcome = Ok(());
         if let Some(groups) = config.as_ref().and_then(|config| config.groups.as_ref()) {
-            let result = Box::pin(offsets.sync_groups(&mut client, groups, is_requested)).await;
-            if let Some(group) = offsets.group_ahead.take() {
-                report.notes.push(format!(
-                    "some groups, such as {group}, have offsets here that are ahead of the \
-                     source's or that it lacks; they keep them unless you delete the groups here"
-                ));
-            }
-            report.groups = offsets.seen.len();
-            report.groups_problem = result.err().map(|error| error.to_string());
+            outcome = Box::pin(offsets.sync(groups, &switching, is_requested)).await;
+            offsets.describe(&mut report);
+            report.groups_problem = match &outcome {
+                // The obstacle is in the report already.
+                Ok(()) | Err(LinkError::OffsetsWait(_)) => None,
+                Err(error) => Some(error.to_string()),
+            };
+        } else {
+            offsets.pending = None;
         }
 
-        if let Some(error) = &report.groups_problem
-            && link.offset_report.borrow().groups_problem != report.groups_problem
-        {
-            tracing::warn!(link = %link.name, %error, "link: cannot sync group offsets");
-        }
+        log_new_errors(&link, &report);
         link.offset_report.replace(report);
+        link.requested_syncs.record_outcome(round, &outcome);
         rounds.finish();
         ended = now();
     }
 }
 
+/// Logs the problems in `report` that the previous round did not have.
+fn log_new_errors(link: &ShardLink, report: &LinkReport) {
+    let before = link.offset_report.borrow();
+    let problems = [
+        (&report.groups_problem, &before.groups_problem),
+        (&report.groups_blocked, &before.groups_blocked),
+    ];
+    for (problem, earlier) in problems {
+        if let Some(error) = problem
+            && problem != earlier
+        {
+            tracing::warn!(link = %link.name, %error, "link: cannot sync group offsets");
+        }
+    }
+}
+
 impl Offsets {
-    /// Syncs the matching groups, continuing after failures. Returns the first error.
-    ///
-    /// With `waits_for_transactions`, the sync waits for the offsets of transactions that are
-    /// completing. A sync that an operator's command has requested does that.
-    async fn sync_groups(
+    /// Syncs the groups that match `groups`, continuing after failures. Returns the first error.
+    /// Offsets that remain pending are an error only if they are in the topics `switching`.
+    async fn sync(
         &mut self,
-        cached: &mut CachedClient,
         groups: &Pattern,
-        waits_for_transactions: bool,
+        switching: &[String],
+        is_requested: bool,
     ) -> Result<(), LinkError> {
         let routes = self.link.routes().ok_or(LinkError::NoMetadata)?;
-        let mut mirrored_ends = BTreeMap::new();
-        let mut outcome = self.find_ends(&routes, &mut mirrored_ends).await;
-        if mirrored_ends.is_empty() {
-            return outcome;
+        let topics = self.synced_topics(&routes);
+        if topics.is_empty() {
+            self.pending = None;
+            self.obstacle = None;
+            self.copier.group_ahead = None;
+            return Ok(());
         }
-
-        // List the selected groups, and keep those that this node coordinates.
-        let client = cached.get(&routes.source).await?;
-        let mut listed = client.list_groups().await?;
-        listed.retain(|listing| groups.matches(&listing.group));
-        if !listed.is_empty() {
-            self.broker.ensure_group_coordinators().await?;
-        }
-        let mut coordinated_here = BTreeMap::new();
-        for listing in &listed {
-            let group = Group::new(&listing.group, &listing.kind);
-            let name = group.name;
-            match self.broker.group_coordinator_node(name) {
-                Some(node) if self.broker.has_broker_id(node) => {
-                    coordinated_here.insert(name, group);
-                }
-                Some(_) => {}
-                None => {
-                    outcome = Err(LinkError::NoLocalLeader(format!(
-                        "the coordinator of group {name}"
-                    )));
-                }
-            }
-        }
-        self.seen
-            .retain(|name, _| coordinated_here.contains_key(name.as_str()));
-
-        let prefixes = &routes.source.link.prefixes;
-        let at_source = |local: &TopicPartition| {
-            TopicPartition::new(
-                Arc::<str>::from(prefixes.source_name(&local.topic)),
-                local.partition,
-            )
+        let image = self.link.broker.image();
+        let switching = switching.iter().filter_map(|name| image.topic(name));
+        let round = Round {
+            routes: &routes,
+            groups,
+            topic_ids: topics.values().copied().collect(),
+            topics,
+            switching: switching.map(|topic| topic.id).collect(),
+            is_requested,
         };
-        let to_local = |(source, commit): (TopicPartition, Commit)| {
-            let topic = Arc::<str>::from(prefixes.local_name(&source.topic)?);
-            Some((TopicPartition::new(topic, source.partition), commit))
-        };
-        let stable =
-            waits_for_transactions.then(|| Vec::from_iter(mirrored_ends.keys().map(at_source)));
-        for &group in coordinated_here.values() {
-            let synced = match fetch_source_offsets(client, group, stable.as_deref()).await {
-                Ok(commits) => {
-                    let commits = commits.into_iter().filter_map(to_local).collect();
-                    self.copy_commits(group, commits, &mirrored_ends).await
-                }
-                Err(error) => Err(error),
-            };
-            outcome = outcome.and(synced);
-        }
 
-        // Look for local groups that the source lacks, only to report them. A coordinator that is
-        // still loading lists its groups in a later sync.
-        let local = self.broker.list_groups(ListGroups::default()).await;
-        for listing in local.iter().flatten() {
-            let group = Group::new(&listing.group, listing.kind);
-            if self.group_ahead.is_none()
-                && groups.matches(group.name)
-                && !coordinated_here.contains_key(group.name)
+        // Try the pending snapshot first, which also works while the source is down. A failure to
+        // commit shows again with the new snapshot.
+        if let Some(pending) = &self.pending {
+            let status = self.link.broker.link_status(&self.link.name).await?;
+            self.obstacle = pending.ends.obstacles(&status).into_iter().next();
+            if self.obstacle.is_none()
+                && let Some(pending) = self.pending.take()
             {
-                _ = self
-                    .copy_commits(group, BTreeMap::new(), &mirrored_ends)
-                    .await;
-                yield_now().await;
+                _ = self.copy_all(&round, &pending, &status).await;
             }
         }
+
+        // Read the offsets, and only then the ends. Offsets that have not changed are safe already.
+        let client = self.client.get(&routes.source).await?;
+        let broker = &self.link.broker;
+        let mut snapshot =
+            Snapshot::read(broker, client, groups, &round.topics, &round.switching).await?;
+        let changed = self.copier.changed_topics(&snapshot).await;
+        // The mutant is a deliberate bug, which only the simulator's self-test enables.
+        if !changed.is_empty() && !mutant::is_injected(Mutant::OffsetsSyncedBeforeOutputs) {
+            snapshot.ends = Box::pin(SourceEnds::read(&self.link, round.routes, client)).await?;
+        }
+
+        let read = snapshot.error.clone().map_or(Ok(()), Err);
+        let must_switch = !changed.is_disjoint(&round.switching);
+        let copied = self.copy_when_safe(&round, snapshot, must_switch).await;
+        read.and(copied)
+    }
+
+    /// Returns the topics whose offsets are synced: the mirrors, and the topics that have been
+    /// promoted since this process started.
+    fn synced_topics(&mut self, routes: &Routes) -> SyncedTopics {
+        let image = self.link.broker.image();
+        self.mirrored.retain(|id| image.topic_by_id(*id).is_some());
+
+        let mut topics = SyncedTopics::new();
+        for topic in image.topics_of_link(&self.link.name) {
+            if topic.followed().is_some() {
+                self.mirrored.insert(topic.id);
+            }
+            if let Some(at_source) = routes.source_of(topic)
+                && self.mirrored.contains(&topic.id)
+                && !topic.config.is_frozen
+            {
+                topics.insert(Arc::clone(&at_source.name), topic.id);
+            }
+        }
+        topics
+    }
+
+    /// Copies `snapshot` if the mirrors reach its ends soon, and otherwise leaves it pending. With
+    /// `must_switch`, fails unless at least its offsets in the switching topics are copied.
+    async fn copy_when_safe(
+        &mut self,
+        round: &Round<'_>,
+        snapshot: Snapshot,
+        must_switch: bool,
+    ) -> Result<(), LinkError> {
+        let link = Rc::clone(&self.link);
+        let wait_max = if must_switch {
+            SWITCHING_WAIT_MAX
+        } else {
+            CATCH_UP_WAIT_MAX
+        };
+        let deadline = now() + wait_max;
+        let mut backoff = CATCH_UP_BACKOFF;
+        let outcome = loop {
+            let status = link.broker.link_status(&link.name).await?;
+            let obstacles = snapshot.ends.obstacles(&status);
+            self.obstacle = obstacles.first().cloned();
+            let Some(first) = obstacles.first() else {
+                self.pending = None;
+                return self.copy_all(round, &snapshot, &status).await;
+            };
+
+            // Find the obstacle that this round must wait for.
+            let is_left_behind = |obstacle: &&Obstacle| {
+                let mirror = status.topic(&obstacle.topic);
+                obstacle.is_stopped()
+                    && mirror.is_none_or(|mirror| !round.switching.contains(&mirror.topic_id))
+            };
+            let awaited = if round.switching.is_empty() {
+                Some(first)
+            } else {
+                let mut others = obstacles
+                    .iter()
+                    .filter(|obstacle| !is_left_behind(obstacle));
+                others.next().filter(|_| must_switch)
+            };
+            let Some(awaited) = awaited else {
+                // The pending snapshot is older, and would undo this copy.
+                self.pending = None;
+                let topics = &round.switching;
+                let copy = self.copier.copy(&snapshot, topics, &status, round.groups);
+                break Box::pin(copy).await;
+            };
+
+            // A periodic round also makes way for a requested one.
+            let makes_way = !round.is_requested && link.offset_rounds.is_requested();
+            if awaited.is_stopped() || makes_way || now() >= deadline {
+                let error = LinkError::OffsetsWait(awaited.to_string());
+                break if must_switch { Err(error) } else { Ok(()) };
+            }
+            sleep(backoff.next_delay()).await;
+        };
+
+        let earlier = self.pending.take();
+        let earlier = earlier.filter(|earlier| earlier.ends.lead_to(&snapshot.ends));
+        self.pending = Some(earlier.unwrap_or(snapshot));
         outcome
     }
 
-    /// Adds the end of the mirrored data to `ends`, for every partition whose offsets are synced.
-    /// Returns an error if it had to leave out a partition.
-    async fn find_ends(
+    /// Copies all offsets of a snapshot whose ends the mirrors have reached.
+    async fn copy_all(
         &mut self,
-        routes: &Routes,
-        ends: &mut BTreeMap<TopicPartition, MirroredEnd>,
+        round: &Round<'_>,
+        snapshot: &Snapshot,
+        status: &LinkStatus,
     ) -> Result<(), LinkError> {
-        let status = self.broker.link_status(&self.link.name).await?;
-        let image = self.broker.image();
-        let mut outcome = Ok(());
-        self.topics.retain(|id| image.topic_by_id(*id).is_some());
-
-        for status in status.topics {
-            let Some(topic) = image
-                .topic_by_id(status.topic_id)
-                .filter(|topic| routes.source_of(topic).is_some())
-            else {
-                continue;
-            };
-            let offsets: Vec<_> = match status.state {
-                TopicState::Following => status
-                    .partitions
-                    .iter()
-                    .map(|partition| partition.map(|partition| partition.end))
-                    .collect(),
-                TopicState::Promoted if self.topics.contains(&topic.id) => status
-                    .handovers
-                    .iter()
-                    .map(|handover| Some(handover.offset))
-                    .collect(),
-                _ => continue,
-            };
-
-            self.topics.insert(topic.id);
-            let is_promoted = status.state == TopicState::Promoted;
-            for (index, end) in (0..).zip(offsets) {
-                let Some(end) = end else {
-                    outcome = Err(LinkError::NoLocalLeader(format!("{}-{index}", topic.name)));
-                    continue;
-                };
-                let mirrored = MirroredEnd {
-                    topic: topic.id,
-                    end,
-                    is_promoted,
-                };
-                ends.insert(TopicPartition::new(topic.name.clone(), index), mirrored);
-            }
+        let topics = &round.topic_ids;
+        Box::pin(self.copier.copy(snapshot, topics, status, round.groups)).await?;
+        if snapshot.error.is_none() {
+            self.link.offsets_read_at.set(Some(snapshot.read_at));
         }
-        outcome
-    }
-
-    /// Copies the source group's `commits` to the local group, wherever
-    /// [`SourceOffset::should_commit`] says so. `mirrored_ends` has the end of the mirrored data in
-    /// each partition.
-    async fn copy_commits(
-        &mut self,
-        group: Group<'_>,
-        mut commits: BTreeMap<TopicPartition, Commit>,
-        mirrored_ends: &BTreeMap<TopicPartition, MirroredEnd>,
-    ) -> Result<(), LinkError> {
-        let name = group.name;
-        commits.retain(|partition, _| mirrored_ends.contains_key(partition));
-        let failed = |error| match error {
-            GroupError::UnknownMemberId | GroupError::NonEmptyGroup => {
-                LinkError::GroupInUse(name.to_owned())
-            }
-            error => LinkError::Group {
-                group: name.to_owned(),
-                error,
-            },
-        };
-
-        // Report a local group that has offsets which the source group lacks.
-        let local = self.fetch_local_offsets(group).await.map_err(failed)?;
-        let is_local_only = |partition: &TopicPartition| {
-            let is_mirrored = mirrored_ends
-                .get(partition)
-                .is_some_and(|end| !end.is_promoted);
-            is_mirrored && !commits.contains_key(partition)
-        };
-        if local.keys().any(is_local_only) {
-            self.group_ahead = Some(name.to_owned());
-        }
-        if commits.is_empty() {
-            return Ok(());
-        }
-
-        let mut all = BTreeMap::new();
-        let mut due = Vec::new();
-        let had_members = group.is_share || self.had_members(name).await.map_err(failed)?;
-        for (partition, commit) in commits {
-            let mirrored = mirrored_ends[&partition];
-            let end = mirrored.end;
-
-            // The mutant is a deliberate bug, which only the simulator's self-test enables.
-            let seen = SourceOffset {
-                at_source: commit.offset,
-                clamped: mutant::mutate(
-                    Mutant::SyncedOffsetNotClamped,
-                    commit.offset.min(end),
-                    |_| commit.offset,
-                ),
-            };
-            let before = self.seen.get(name).and_then(|all| all.get(&partition));
-            let committed = local.get(&partition).copied();
-            if seen.should_commit(before.copied(), committed, mirrored, had_members) {
-                // A consumer waits until its metadata reaches the leader epoch that was committed
-                // with its offset, so omit a leader epoch that the local partition has not reached.
-                let has_epoch = seen.at_source <= end
-                    && self.has_reached_epoch(&partition, commit.leader_epoch);
-                due.push(OffsetToCommit {
-                    topic: TopicRef::Id(mirrored.topic),
-                    partition: partition.partition,
-                    offset: seen.clamped,
-                    leader_epoch: if has_epoch { commit.leader_epoch } else { -1 },
-                    metadata: commit.metadata,
-                });
-            } else if !mirrored.is_promoted && committed > Some(seen.at_source) {
-                self.group_ahead = Some(name.to_owned());
-            }
-            all.insert(partition, seen);
-        }
-
-        self.commit_local_offsets(group, due)
-            .await
-            .map_err(failed)?;
-
-        // Keep earlier entries: a partition can be missing from one sync, for example during a
-        // truncation.
-        let seen = self.seen.entry(name.to_owned()).or_default();
-        let image = self.broker.image();
-        seen.retain(|partition, _| image.topic(&partition.topic).is_some());
-        seen.extend(all);
         Ok(())
     }
 
-    /// Returns whether the local partition has reached the source's leader epoch `epoch`.
-    fn has_reached_epoch(&self, partition: &TopicPartition, epoch: i32) -> bool {
-        let TopicPartition {
-            topic,
-            partition: index,
-        } = partition;
-        let image = self.broker.image();
-        let origin = image.topic(topic).and_then(|topic| topic.origin.as_ref());
-        origin.is_some_and(|origin| epoch <= origin.epoch(*index))
-    }
-
-    /// Sends a request to the local group coordinator, and waits for it to load.
-    async fn call_coordinator(&self, group: &str, request: Request) -> Result<Reply, GroupError> {
-        let due = now() + LOAD_WAIT_MAX;
-        loop {
-            match self
-                .broker
-                .call_group_coordinator(group.into(), request.clone())
-                .await
-            {
-                Err(GroupError::CoordinatorLoadInProgress) if now() < due => sleep(TICK).await,
-                result => return result,
+    /// Adds the state after a round to `report`.
+    fn describe(&self, report: &mut LinkReport) {
+        report.groups = self.copier.group_count();
+        if let Some(group) = &self.copier.group_ahead {
+            report.notes.push(format!(
+                "some groups, such as {group}, have offsets here that are ahead of the source's \
+                 or that it lacks; they keep them unless you delete the groups here"
+            ));
+        }
+        match &self.obstacle {
+            Some(obstacle) if obstacle.is_stopped() => {
+                report.groups_blocked = Some(obstacle.to_string());
             }
+            Some(obstacle) => report.groups_waiting = Some(obstacle.to_string()),
+            None => {}
         }
-    }
-
-    /// Returns whether any member has ever joined the local group.
-    async fn had_members(&self, group: &str) -> Result<bool, GroupError> {
-        let Reply::Described(described) = self
-            .call_coordinator(group, Request::Describe(group.into()))
-            .await?
-        else {
-            unreachable!("reply type does not match the request")
-        };
-        // DescribeGroups fails for KIP-848 consumer groups, so an error counts as having had
-        // members.
-        Ok(!described.is_ok_and(|group| group.protocol_type.is_empty()))
-    }
-
-    async fn fetch_local_offsets(
-        &self,
-        group: Group<'_>,
-    ) -> Result<BTreeMap<TopicPartition, i64>, GroupError> {
-        let Group {
-            name: group,
-            is_share,
-        } = group;
-        if is_share {
-            return self.fetch_start_offsets(group).await;
-        }
-
-        let all = FetchOffsets {
-            group: group.into(),
-            member: None,
-            member_epoch: -1,
-            wanted: OffsetSelection::All,
-            require_stable: false,
-        };
-        let Reply::Fetched(fetched) = self.call_coordinator(group, Request::Fetch(all)).await?
-        else {
-            unreachable!("reply type does not match the request")
-        };
-
-        let mut local = BTreeMap::new();
-        for (topic, offsets) in fetched?.topics {
-            let TopicRef::Name(name) = topic else {
-                continue;
-            };
-            local.extend(offsets.iter().map(|fetched| {
-                (
-                    TopicPartition::new(Arc::clone(&name), fetched.partition),
-                    fetched.offset,
-                )
-            }));
-        }
-        Ok(local)
-    }
-
-    async fn commit_local_offsets(
-        &self,
-        group: Group<'_>,
-        offsets: Vec<OffsetToCommit>,
-    ) -> Result<(), GroupError> {
-        let Group {
-            name: group,
-            is_share,
-        } = group;
-        if offsets.is_empty() {
-            return Ok(());
-        }
-        if is_share {
-            return self.reset_start_offsets(group, &offsets).await;
-        }
-
-        // Commit as an admin client does, with generation -1 and no member ID. The coordinator
-        // rejects that while the group has members.
-        let commit = CommitOffsets {
-            group: group.into(),
-            generation_or_epoch: -1,
-            member: "".into(),
-            instance: None,
-            retention_ms: None,
-            supports_member_epochs: true,
-            transaction: None,
-            offsets,
-        };
-        let Reply::Committed(outcomes) = self
-            .call_coordinator(group, Request::Commit(commit))
-            .await?
-        else {
-            unreachable!("reply type does not match the request")
-        };
-
-        // A topic that was deleted meanwhile needs no offset.
-        let deleted = Err(GroupError::UnknownTopicId);
-        outcomes
-            .into_iter()
-            .filter(|outcome| *outcome != deleted)
-            .collect()
-    }
-
-    /// Returns the start offsets of a local share group.
-    async fn fetch_start_offsets(
-        &self,
-        group: &str,
-    ) -> Result<BTreeMap<TopicPartition, i64>, GroupError> {
-        let request = Request::ShareOffsets(group.into());
-        let Reply::ShareOffsets(offsets) = self.call_coordinator(group, request).await? else {
-            unreachable!("reply type does not match the request")
-        };
-        // A group that does not exist has no offsets.
-        let offsets = offsets.unwrap_or_default();
-
-        let image = self.broker.image();
-        let mut named = BTreeMap::new();
-        for offset in offsets.iter().filter(|offset| offset.start_offset >= 0) {
-            let TopicIdPartition {
-                topic_id: id,
-                index,
-            } = offset.partition;
-            if let Some(topic) = image.topic_by_id(id) {
-                named.insert(
-                    TopicPartition::new(Arc::clone(&topic.name), index),
-                    offset.start_offset,
-                );
-            }
-        }
-        Ok(named)
-    }
-
-    /// Sets the start offsets of a local share group, and makes its share partitions load them.
-    async fn reset_start_offsets(
-        &self,
-        group: &str,
-        offsets: &[OffsetToCommit],
-    ) -> Result<(), GroupError> {
-        if !self.broker.image().has_feature(SHARE_FEATURE, 1) {
-            return Err(GroupError::FeatureDisabled(SHARE_FEATURE));
-        }
-
-        let offsets = BTreeMap::from_iter(offsets.iter().filter_map(|offset| match offset.topic {
-            TopicRef::Id(id) => Some((TopicIdPartition::new(id, offset.partition), offset.offset)),
-            TopicRef::Name(_) => None,
-        }));
-        let partitions = offsets.keys().copied().collect();
-        let request = Request::ChangeShareOffsets(group.into(), OffsetsChange::Reset(offsets));
-        let Reply::ShareOffsets(result) = self.call_coordinator(group, request).await? else {
-            unreachable!("reply type does not match the request")
-        };
-        result?;
-
-        Box::pin(
-            self.broker
-                .refresh_share_partitions(&group.into(), partitions),
-        )
-        .await;
-        Ok(())
-    }
-}
-
-/// Returns a group's offsets on the source. First waits for any open transaction that commits an
-/// offset of a partition in `stable`.
-async fn fetch_source_offsets(
-    client: &mut Client<OnShard>,
-    group: Group<'_>,
-    stable: Option<&[TopicPartition]>,
-) -> Result<BTreeMap<TopicPartition, Commit>, LinkError> {
-    if !group.is_share {
-        return Ok(client.fetch_commits(group.name, stable).await?);
-    }
-
-    let offsets = client.share_offsets(group.name).await?.into_iter();
-    let commit = |offset| Commit {
-        offset,
-        leader_epoch: -1,
-        metadata: None,
-    };
-    let started = offsets.filter(|(_, share)| share.start_offset >= 0);
-    Ok(started
-        .map(|(partition, share)| (partition, commit(share.start_offset)))
-        .collect())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const FOLLOWS: MirroredEnd = MirroredEnd {
-        topic: Uuid::nil(),
-        end: 10,
-        is_promoted: false,
-    };
-    const PROMOTED: MirroredEnd = MirroredEnd {
-        topic: Uuid::nil(),
-        end: 10,
-        is_promoted: true,
-    };
-
-    fn at(offset: i64) -> SourceOffset {
-        SourceOffset {
-            at_source: offset,
-            clamped: offset,
-        }
-    }
-
-    #[test]
-    fn local_offset_rewinds_only_if_source_rewound() {
-        assert!(at(5).should_commit(None, None, FOLLOWS, true));
-        assert!(
-            at(5).should_commit(None, Some(9), FOLLOWS, false),
-            "a source rewind before the first sync must be applied"
-        );
-        assert!(at(5).should_commit(Some(at(5)), Some(3), FOLLOWS, true));
-        assert!(!at(5).should_commit(None, Some(9), FOLLOWS, true));
-        assert!(!at(6).should_commit(Some(at(5)), Some(9), FOLLOWS, true));
-        assert!(at(2).should_commit(Some(at(5)), Some(5), FOLLOWS, true));
-    }
-
-    #[test]
-    fn after_promotion_only_new_source_commits_are_synced() {
-        assert!(at(6).should_commit(Some(at(5)), Some(5), PROMOTED, true));
-        assert!(!at(2).should_commit(Some(at(5)), Some(5), PROMOTED, true));
-        assert!(
-            !at(5).should_commit(Some(at(5)), Some(0), PROMOTED, true),
-            "a local offset reset must be preserved"
-        );
     }
 }

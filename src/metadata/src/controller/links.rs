@@ -183,7 +183,7 @@ impl Controller {
         self.state.image().link(link)?;
         match action {
             // The brokers run a sync themselves, so there is nothing to record.
-            LinkAction::Sync => {}
+            LinkAction::Sync | LinkAction::ResumableSync { .. } => {}
             LinkAction::Freeze(names) => {
                 for topic in self.freezable_topics(link, names)? {
                     self.raise_revision(&topic, records);

@@ -24,7 +24,7 @@ use crate::link::{
     history_after_failover, is_local_config,
 };
 use crate::record::MetadataRecord;
-use crate::request::MirrorRequest;
+use crate::request::{MirrorBatchRequest, MirrorRequest};
 use crate::topic_name::{can_collide, collide};
 use crate::{
     CreateTopic, Handover, MetadataError, Origin, PartitionState, Phase, Requester, Topic,
@@ -106,6 +106,26 @@ impl Controller {
             }
         }
         Ok(())
+    }
+
+    /// Handles each request of a batch, and rejects those beyond the batch's limit.
+    pub(super) fn change_mirrors_in_batch(
+        &mut self,
+        batch: MirrorBatchRequest,
+        records: &mut Vec<MetadataRecord>,
+    ) -> Vec<Result<(), MetadataError>> {
+        let capacity = MirrorBatchRequest::capacity_for(batch.requests.iter());
+        let mut results = Vec::new();
+        for request in batch.requests {
+            results.push(if results.len() < capacity {
+                self.change_mirrors(request, records)
+            } else {
+                Err(MetadataError::InvalidRequest(
+                    "The batch is too large.".to_owned(),
+                ))
+            });
+        }
+        results
     }
 
     /// Deletes a mirror whose source topic was deleted, but only if its link has

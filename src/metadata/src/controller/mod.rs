@@ -195,6 +195,9 @@ impl Controller {
             Request::Mirror(request) => self
                 .decide(|this, records| this.change_mirrors(request, records))
                 .map(Response::Mirror),
+            Request::MirrorBatch(batch) => self
+                .decide(|this, records| this.change_mirrors_in_batch(batch, records))
+                .map(Response::MirrorBatch),
             Request::RegisterBroker(request) => self
                 .decide_in_cluster(|this, records| this.register_broker(request, records))
                 .map(Response::RegisterBroker),

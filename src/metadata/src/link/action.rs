@@ -23,8 +23,17 @@ pub(crate) const REVISION_CONFIG: &str = "link.revision";
 #[serde(rename_all = "snake_case")]
 pub enum LinkAction {
     /// Syncs topics and group offsets now, on every node. Succeeds only if both were read after the
-    /// request arrived, and stored without an error.
+    /// request arrived, and without an error. The offsets may still wait for lagging mirrors.
     Sync,
+    /// Like `Sync`, but may take longer than one request. After `REQUEST_TIMED_OUT`, the same
+    /// action continues to wait for the same sync.
+    ResumableSync {
+        /// A random number that identifies the sync.
+        id: u64,
+        /// The mirrors that a switchover is about to promote. The sync succeeds only once the
+        /// groups' offsets in these topics are committed here.
+        switching: Vec<String>,
+    },
     /// Makes local topics read-only. Open transactions can still finish.
     Freeze(Vec<String>),
     /// Makes frozen topics writable again.

@@ -33,6 +33,11 @@ pub struct LinkStatus {
     pub groups: Option<usize>,
     /// An error that prevents a group's offsets from being synced.
     pub groups_problem: Option<String>,
+    /// The time in ms since the source had the group offsets that were last committed here. `None`
+    /// if a node has committed none since its startup.
+    pub groups_age_ms: Option<u64>,
+    /// Whether newer group offsets wait for a mirror. `notes` or `groups_problem` names it.
+    pub are_groups_waiting: bool,
     /// Warnings about groups and ACLs that differ from the source.
     pub notes: Vec<String>,
     /// The topics, sorted by name.
@@ -106,6 +111,8 @@ pub struct PartitionStatus {
     pub leader_epoch: i32,
     /// The local high watermark.
     pub end: i64,
+    /// The local last stable offset.
+    pub stable_end: i64,
     /// Whether every local record is committed and no transaction is open. The `end` of a frozen
     /// topic is then final.
     pub is_settled: bool,

@@ -56,6 +56,9 @@ pub struct Source {
     pub throttle_ms: i32,
     pub fetches: u64,
     pub connections: u64,
+    /// The number of groups. Each has committed offset 2 of partition 0 at the second broker, but
+    /// the first one lists them.
+    pub groups: usize,
 }
 
 pub type Shared = Rc<RefCell<Source>>;
@@ -119,6 +122,11 @@ async fn serve(source: Shared, node: i32, stream: Stream) -> Option<()> {
             ApiKey::Fetch => fetch(&source, node, &body(frame, version))
                 .await
                 .encode(&mut out, version),
+            ApiKey::ListGroups => source.borrow().list_groups(node).encode(&mut out, version),
+            ApiKey::FindCoordinator => FindCoordinatorResponse::default()
+                .with_node_id(1.into())
+                .encode(&mut out, version),
+            ApiKey::OffsetFetch => committed_offset(node).encode(&mut out, version),
             other => panic!("unexpected request from the link: {other:?}"),
         };
         encoded.unwrap();
@@ -149,6 +157,18 @@ fn configs() -> DescribeConfigsResponse {
         .with_resource_name(TOPIC.into())
         .with_configs(vec![config]);
     DescribeConfigsResponse::default().with_results(vec![result])
+}
+
+fn committed_offset(node: i32) -> OffsetFetchResponse {
+    if node == 0 {
+        return OffsetFetchResponse::default().with_error_code(code::NOT_COORDINATOR);
+    }
+    let partition =
+        offset_fetch_response::OffsetFetchResponsePartition::default().with_committed_offset(2);
+    let topic = offset_fetch_response::OffsetFetchResponseTopic::default()
+        .with_name(name())
+        .with_partitions(vec![partition]);
+    OffsetFetchResponse::default().with_topics(vec![topic])
 }
 
 async fn fetch(source: &Shared, node: i32, request: &FetchRequest) -> FetchResponse {
@@ -191,6 +211,9 @@ impl Source {
             (ApiKey::DescribeConfigs, 4),
             (ApiKey::ListOffsets, 5),
             (ApiKey::OffsetForLeaderEpoch, 3),
+            (ApiKey::ListGroups, 3),
+            (ApiKey::FindCoordinator, 3),
+            (ApiKey::OffsetFetch, 5),
         ];
         let row = |(api, version)| {
             ApiVersion::default()
@@ -238,27 +261,37 @@ impl Source {
         match self.partitions.get(index as usize) {
             _ if self.denies => Err(code::TOPIC_AUTHORIZATION_FAILED),
             None => Err(code::UNKNOWN_TOPIC_OR_PARTITION),
-            Some(of) if epoch < of.epoch() => Err(code::FENCED_LEADER_EPOCH),
+            Some(of) if (0..of.epoch()).contains(&epoch) => Err(code::FENCED_LEADER_EPOCH),
             Some(of) if epoch > of.epoch() => Err(code::UNKNOWN_LEADER_EPOCH),
             Some(of) if of.leader != node => Err(code::NOT_LEADER_OR_FOLLOWER),
             Some(of) => Ok(of),
         }
     }
 
-    fn list_offsets(&self, node: i32, request: &ListOffsetsRequest) -> ListOffsetsResponse {
-        let wanted = &request.topics[0].partitions[0];
-        let answer = ListOffsetsPartitionResponse::default();
-        let answer = match self.led(node, wanted.partition_index, wanted.current_leader_epoch) {
-            Ok(of) => answer.with_offset(if wanted.timestamp == -2 {
-                of.start
-            } else {
-                of.end
-            }),
-            Err(error) => answer.with_error_code(error),
+    fn list_groups(&self, node: i32) -> ListGroupsResponse {
+        let group = |number: usize| {
+            let id = GroupId(number.to_string().into());
+            list_groups_response::ListedGroup::default().with_group_id(id)
         };
-        ListOffsetsResponse::default().with_topics(vec![
-            ListOffsetsTopicResponse::default().with_partitions(vec![answer]),
-        ])
+        let count = if node == 0 { self.groups } else { 0 };
+        ListGroupsResponse::default().with_groups((0..count).map(group).collect())
+    }
+
+    fn list_offsets(&self, node: i32, request: &ListOffsetsRequest) -> ListOffsetsResponse {
+        let answer = |wanted: &list_offsets_request::ListOffsetsPartition| {
+            let index = wanted.partition_index;
+            let answer = ListOffsetsPartitionResponse::default().with_partition_index(index);
+            match self.led(node, index, wanted.current_leader_epoch) {
+                Ok(of) if wanted.timestamp == -2 => answer.with_offset(of.start),
+                Ok(of) => answer.with_offset(of.end),
+                Err(error) => answer.with_error_code(error),
+            }
+        };
+        let wanted = request.topics.iter().flat_map(|topic| &topic.partitions);
+        let topic = ListOffsetsTopicResponse::default()
+            .with_name(name())
+            .with_partitions(wanted.map(answer).collect());
+        ListOffsetsResponse::default().with_topics(vec![topic])
     }
 
     fn epoch_end(
@@ -266,18 +299,21 @@ impl Source {
         node: i32,
         request: &OffsetForLeaderEpochRequest,
     ) -> OffsetForLeaderEpochResponse {
-        let wanted = &request.topics[0].partitions[0];
-        let answer = EpochEndOffset::default();
-        let answer = match self
-            .led(node, wanted.partition, wanted.current_leader_epoch)
-            .map(|of| of.epoch_end(wanted.leader_epoch))
-        {
-            Ok((epoch, end)) => answer.with_leader_epoch(epoch).with_end_offset(end),
-            Err(error) => answer.with_error_code(error),
+        let answer = |wanted: &offset_for_leader_epoch_request::OffsetForLeaderPartition| {
+            let answer = EpochEndOffset::default().with_partition(wanted.partition);
+            match self
+                .led(node, wanted.partition, wanted.current_leader_epoch)
+                .map(|of| of.epoch_end(wanted.leader_epoch))
+            {
+                Ok((epoch, end)) => answer.with_leader_epoch(epoch).with_end_offset(end),
+                Err(error) => answer.with_error_code(error),
+            }
         };
-        OffsetForLeaderEpochResponse::default().with_topics(vec![
-            OffsetForLeaderTopicResult::default().with_partitions(vec![answer]),
-        ])
+        let wanted = request.topics.iter().flat_map(|topic| &topic.partitions);
+        let topic = OffsetForLeaderTopicResult::default()
+            .with_topic(name())
+            .with_partitions(wanted.map(answer).collect());
+        OffsetForLeaderEpochResponse::default().with_topics(vec![topic])
     }
 
     fn records(

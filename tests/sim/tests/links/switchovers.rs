@@ -12,14 +12,14 @@ use crate::histories::seeds;
 use crate::model::below;
 use crate::sites::{DISKLESS, LINK, Site, Sites, topics};
 
-const LAYOUTS: [[Site; 2]; 4] = [
+pub const LAYOUTS: [[Site; 2]; 4] = [
     [&[1, 2, 3], &[4, 5, 6]],
     [&[1], &[2, 3, 4]],
     [&[1], &[2]],
     [&[1, 2, 3], &[4]],
 ];
 
-fn random(sites: &mut Sites, bound: usize) -> usize {
+pub fn random(sites: &mut Sites, bound: usize) -> usize {
     sites.cluster.sim.run(async move { below(bound) })
 }
 
@@ -114,6 +114,10 @@ fn switching_there_and_back_keeps_every_record_once() {
     for seed in seeds(4) {
         let [a, b] = LAYOUTS[seed as usize % LAYOUTS.len()];
         let mut sites = Sites::new(seed, [a, b], |_| {});
+        let round_trip_ms = [1, 60, 250][random(&mut sites, 3)];
+        sites.set_round_trip(a, b, Duration::from_millis(round_trip_ms));
+        let idle_groups = random(&mut sites, 300);
+        sites.commit_many(a, idle_groups, &topics(), 0);
         sites.link(b, a, &[]);
         sites.link(a, b, &[]);
         switch_there_and_back(&mut sites, a, b);
