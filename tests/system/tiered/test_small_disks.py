@@ -21,6 +21,7 @@ def test_local_copies_are_evicted_before_a_write_is_rejected(deployment, mode, m
     """The retention, the segment size and the intervals of tiered storage are the defaults."""
     with contextlib.ExitStack() as stack:
         deployment.disk_reserve, deployment.wal_size = "16MiB", "16MiB"
+        deployment.environment = {**deployment.environment, "TAILWATER_LOG": "info"}
         nodes = deployment.add_voters("--remote-storage", deployment.url)
         for node in nodes:
             volume = stack.enter_context(contextlib.closing(LoopVolume(DISK_BYTES)))

@@ -60,6 +60,8 @@ impl SmallDisks {
             let reserve_bytes = self.tiered.config_mut(*node).disk_reserve_bytes;
             self.tiered.fill_disk(*node, reserve_bytes + SPARE_BYTES);
         }
+        // Let the nodes measure their disks, as they would have on disks that were always small.
+        self.tiered.run_for(ms(1_100));
     }
 
     /// Sends one record with acks=all, without retries.
