@@ -257,7 +257,7 @@ impl Fetcher {
             } else if divergence::continues(fetch, data) {
                 fetched_batches.push(FetchedBatches::new(fetch, claim, data));
             } else {
-                diverged.push((fetch, data));
+                diverged.push((fetch, *data));
             }
         }
 
