@@ -62,7 +62,7 @@ def test_skips_and_reports_records_that_are_too_large(hub, new_site):
     hub.command("configs", "set", "max.message.bytes=2000", "--topic", site.upstream())
     small, compressible = [os.urandom(300).hex() for _ in range(20)], "x" * 5000
     with hub.node.paused():
-        site.produce("a", [*small, os.urandom(5000).hex(), compressible, "end"])
+        site.produce("a", [*small, os.urandom(5000).hex(), compressible, "end"], partition=0)
         site.produce("a", [os.urandom(5000).hex(), "end"], partition=1)
     assert site.forwarded("end") == [*small, compressible, "end"]
     assert site.forwarded("end", partition=1) == ["end"]

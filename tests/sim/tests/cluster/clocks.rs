@@ -107,10 +107,11 @@ pub(crate) fn clock_that_is_wrong_from_startup_expires_nothing() {
     cluster.cut_off(B);
     cluster.start(B);
     require_records_kept(&mut cluster, 5_000);
-    assert_eq!(problems(&mut cluster, B), "clock_unconfirmed");
+    let problems_while_cut_off = problems(&mut cluster, B);
 
     cluster.heal();
     require_records_kept(&mut cluster, 5_000);
+    assert_eq!(problems_while_cut_off, "clock_unconfirmed");
     assert_eq!(problems(&mut cluster, B), "clock_skewed");
 }
 
@@ -180,7 +181,7 @@ fn leader_that_is_far_behind_uses_the_majoritys_time() {
         cluster.set_clock_offset_ms(A, -SKEW_MS);
         assert_eq!(cluster.produce(TOPIC, 0, "second"), 1);
 
-        let batches = cluster.read_replica(B, TOPIC, 0).unwrap();
+        let batches = cluster.read_replica(A, TOPIC, 0).unwrap();
         let age_ms = cluster.sim.wall_clock_ms() - batches[1].header.max_timestamp;
         assert!((0..1_000).contains(&age_ms), "{age_ms}");
     }
