@@ -20,6 +20,10 @@ use crate::fetch_state::{PartitionFetch, Position};
 /// The `max_wait_ms` of fetch requests to the source.
 pub(crate) const FETCH_MAX_WAIT: Duration = Duration::from_millis(500);
 
+/// The `max_wait_ms` of a request for last batches. A source that has such a batch only in tiered
+/// storage responds without it, unless it may wait for the download.
+pub(crate) const LAST_BATCH_MAX_WAIT: Duration = Duration::from_secs(5);
+
 /// The first Fetch version with sessions.
 const SESSIONS_FROM: i16 = 7;
 /// The first Fetch version that checks the leader epoch.
@@ -123,7 +127,7 @@ impl Session {
 }
 
 /// Builds a request for the batch before each position, so that the mirror's last batch can be
-/// compared with the source's. The request has no session and does not wait.
+/// compared with the source's. The request has no session, and waits only until it has one batch.
 pub(crate) fn last_batch_request(
     fetches: &[PartitionFetch],
     version: i16,
@@ -142,6 +146,8 @@ pub(crate) fn last_batch_request(
         partition.last_fetched_epoch = -1;
     }
     FetchRequest::default()
+        .with_max_wait_ms(LAST_BATCH_MAX_WAIT.as_millis() as i32)
+        .with_min_bytes(1)
         .with_max_bytes(bytes_max)
         .with_topics(topics)
 }

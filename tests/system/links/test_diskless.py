@@ -1,5 +1,7 @@
 """Links whose source or mirror is diskless."""
 
+import pytest
+
 from system.links.commands import assert_read_only, links, mirror, wait_for_records, write
 
 
@@ -32,3 +34,21 @@ def test_topic_migrates_into_diskless_mode_and_switches_back_and_forth(east, new
 
     links(west, "alter", "--tiered=false")
     assert "storage.mode" not in {row["config"] for row in links(west, "describe")}
+
+
+@pytest.mark.slow
+def test_diskless_mirror_is_restored_as_an_ordinary_topic(east, new):
+    east.cli.run("produce", "orders", stdin=b"second\nthird\n")
+    east.delete_records("orders", 2)
+    west = start_with_bucket(new, "west")
+    mirror(west, east, "--storage-mode", "diskless")
+    wait_for_records(west, "third")
+    west.node.kill()
+
+    restored = new("restored")
+    url = f"file://{west.work}/bucket"
+    restored.cli.run("verify", url)
+    restored.cli.run("restore", url, "--data-dir", restored.node.data, "--node-id", 1)
+    restored.start("--remote-storage", url)
+    write(restored, "fourth")
+    wait_for_records(restored, "third", "fourth")

@@ -25,7 +25,7 @@ use super::{Fetcher, divergence, match_responses, record_bytes};
 use crate::concurrency::run_concurrently;
 use crate::error::LinkError;
 use crate::fetch_state::PartitionFetch;
-use crate::session::{DIVERGENCE_FROM, last_batch_request};
+use crate::session::{DIVERGENCE_FROM, LAST_BATCH_MAX_WAIT, last_batch_request};
 use crate::validate::verify_crc;
 
 /// The longest time for which one round's reads from the bucket delay the other partitions.
@@ -128,7 +128,10 @@ impl Fetcher {
         version: i16,
     ) -> Result<(), LinkError> {
         let request = last_batch_request(pending, version, self.shard.fetch_bytes_max());
-        let response = connection.call::<FetchRequest>(version, &request).await?;
+        connection
+            .send(version, &request, LAST_BATCH_MAX_WAIT)
+            .await?;
+        let response = connection.receive::<FetchRequest>().await?;
         let responses = match_responses(pending, &response, version);
 
         // The source returns at least one whole batch if it has any. So only a response with a

@@ -223,3 +223,24 @@ fn compacted_topics_stay_local_and_a_bucket_is_required() {
     });
     assert!(changed.is_err(), "the source has no bucket");
 }
+
+#[test]
+fn last_batch_is_compared_although_the_source_has_it_only_in_its_bucket() {
+    let bucket = SimBucket::new(false);
+    let mut sites = Sites::with_topic(1, [SOURCE, STANDALONE], DISKLESS, |cluster| {
+        cluster.use_bucket(&bucket);
+        cluster.config_mut(STANDALONE[0]).remote = None;
+    });
+    sites.produce(SOURCE, 0);
+    sites.link(STANDALONE, SOURCE, &[]);
+    sites.check(STANDALONE);
+
+    // The record is uploaded in a segment, which the takeover after the restart does not download.
+    sites.cluster.run_for(Duration::from_secs(2));
+    bucket.inject(BucketFault::Slow(Duration::from_millis(100)));
+    sites.restart_leader(SOURCE);
+    sites.produce(SOURCE, 1);
+    sites.check(STANDALONE);
+    let status = sites.wait_for(STANDALONE, TopicState::Following, Some);
+    assert_eq!(status.note, None);
+}

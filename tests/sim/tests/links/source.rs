@@ -179,10 +179,12 @@ async fn fetch(source: &Shared, node: i32, request: &FetchRequest) -> FetchRespo
     source.borrow_mut().fetches += 1;
     let topics = request.topics.iter().map(|topic| {
         let answer = |wanted| {
-            let found =
-                source
-                    .borrow_mut()
-                    .records(node, topic.topic_id, wanted, request.max_wait_ms == 0);
+            let found = source.borrow_mut().records(
+                node,
+                topic.topic_id,
+                wanted,
+                request.max_wait_ms > 1000,
+            );
             found
                 .unwrap_or_else(|error| PartitionData::default().with_error_code(error))
                 .with_partition_index(wanted.partition)

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tailwater_metadata::config::ResourceKind;
 use tailwater_metadata::link::{ACTION_CONFIG, LinkAction, TopicState};
+use tailwater_shards::random_u64;
 use tailwater_sim::SimBucket;
 
 use crate::histories::seeds;
@@ -56,6 +57,21 @@ fn act(sites: &mut Sites, site: Site, action: &LinkAction) {
     sites.act(site, action);
 }
 
+/// Waits until the group's offset is committed on `site`, as the command does. A plain sync leaves
+/// it pending while a mirror has no leader.
+fn sync_for_switchover(sites: &mut Sites, site: Site) {
+    sites.on(site, async |client, node| {
+        let sync = LinkAction::ResumableSync {
+            id: random_u64(),
+            switching: topics(),
+        };
+        let json = serde_json::to_string(&sync).unwrap();
+        client
+            .alter_configs(node, (ResourceKind::LINK, LINK), &[(ACTION_CONFIG, &json)])
+            .await
+    });
+}
+
 fn write_and_switch(sites: &mut Sites, old: Site, new: Site) {
     let mut offset = 0;
     // Each site uses the same producer IDs and sequences.
@@ -83,6 +99,7 @@ fn write_and_switch(sites: &mut Sites, old: Site, new: Site) {
     });
     sites.commit(old, offset);
     act(sites, new, &LinkAction::Sync);
+    sync_for_switchover(sites, new);
     assert_eq!(
         sites.committed(new),
         offset,
