@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from system.links.commands import links, status, wait_for_records
+from system.links.commands import links, wait_for_records
 from system.links.msk import REGION, Msk
 
 # The lines that AWS gives Java clients, without TLS, and with the region that the host name lacks.
@@ -72,17 +72,17 @@ def test_link_follows_rotating_credentials(msk, new, tmp_path):
         path.with_suffix(".new").write_text(json.dumps(temporary_credentials(key_id, secret) | {"SessionToken": TOKEN}))
         path.with_suffix(".new").replace(path)
 
-    rotate("ASIAFIRST", "wrong")
-    msk.allow_only("ASIAFIRST", "right", TOKEN)
+    rotate("ASIAFIRST", "first")
+    msk.allow_only("ASIAFIRST", "first", TOKEN)
     destination = link_to(msk, new, f"sasl.aws.credentials=command:cat {path}")
-    destination.wait("the link fails", lambda: "Access denied" in str(status(destination, None)))
-
-    rotate("ASIAFIRST", "right")
     wait_for_records(destination, "first")
 
-    rotate("ASIASECOND", "other")
-    msk.allow_only("ASIASECOND", "other", TOKEN)
+    # The link reports that its key is no longer valid, and continues once it gets the next one.
+    msk.allow_only("ASIASECOND", "second", TOKEN)
+    destination.wait("the link fails", lambda: "Access denied" in str(links(destination, "status")))
+    rotate("ASIASECOND", "second")
     destination.wait("the link authenticates again", lambda: "ASIASECOND" in msk.accepted)
+
     credentials = f"sasl.aws.credentials=file:{path}"
     msk.cli.run("produce", "orders", "second", "-b", msk.address, "-F", msk.properties, "-X", credentials)
     wait_for_records(destination, "first", "second")

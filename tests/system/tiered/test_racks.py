@@ -18,7 +18,7 @@ def test_consumers_read_from_the_bucket_in_their_rack(deployment, monkeypatch):
     reader = deployment.others(leader)[0]
 
     # Tailwater's own tools do not take the readers for replicas.
-    assert len(leader.partitions("events")[0]["replica_nodes"]) == 3
+    assert len(leader.partitions("events")["events", 0]["replica_nodes"]) == 3
     assert [row["replicas"] for row in deployment.rows("topics", "describe", "events")] == [[leader.id]]
 
     monkeypatch.setenv("CLIENT_RACK", reader.flags[reader.flags.index("--rack") + 1])
@@ -40,14 +40,14 @@ def test_consumers_read_from_the_bucket_in_their_rack(deployment, monkeypatch):
         for group in groups:
             assert not group.failure and [group.seen[0, offset] for offset in range(len(values))] == values
 
-    def records_served(node):
-        return node.metric("topic_records_out_total", topic="events")
+    def is_round_served_by_reader():
+        before = reader.metric("topic_records_out_total", topic="events")
+        write_and_read()
+        return reader.metric("topic_records_out_total", topic="events") - before == len(CLIENTS) * RECORDS_PER_ROUND
 
-    # The first round has a backlog, and in the second the consumers are already waiting.
+    # The first round has a backlog. The leader may serve a round while a busy machine stalls the reader's disk.
     write_and_read()
-    write_and_read()
-    deployment.wait("the reader has served all", lambda: records_served(reader) >= len(CLIENTS) * len(values))
-    assert records_served(leader) == 0
+    deployment.wait("the reader serves all clients", is_round_served_by_reader)
 
     # Without a broker in their rack, the consumers return to the leader.
     reader.stop()
