@@ -40,10 +40,19 @@ def test_consumers_read_from_the_bucket_in_their_rack(deployment, monkeypatch):
         for group in groups:
             assert not group.failure and [group.seen[0, offset] for offset in range(len(values))] == values
 
+    def served_by_leader():
+        """Returns the records that the leader has served, once the scrapes include all that were read."""
+
+        def scrape():
+            served = [node.metric("topic_records_out_total", topic="events") for node in (leader, reader)]
+            return sum(served) >= len(CLIENTS) * len(values) and served
+
+        return deployment.wait("the metrics are current", scrape)[0]
+
     def is_round_served_by_reader():
-        before = reader.metric("topic_records_out_total", topic="events")
+        before = served_by_leader()
         write_and_read()
-        return reader.metric("topic_records_out_total", topic="events") - before == len(CLIENTS) * RECORDS_PER_ROUND
+        return served_by_leader() == before
 
     # The first round has a backlog. The leader may serve a round while a busy machine stalls the reader's disk.
     write_and_read()
