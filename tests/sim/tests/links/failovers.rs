@@ -44,7 +44,7 @@ fn start_application(sites: &mut Sites, site: Site, output_bytes: usize, late_fr
     sites.commit(site, 0);
     let session = sites.begin(site, "copier");
 
-    let task = sites.cluster.spawn(async move |client| {
+    sites.cluster.spawn(async move |client| {
         let mut sequence = 0;
         for input in 0..INPUTS as i64 {
             let topic = OUTPUTS[usize::from(input >= late_from)];
@@ -65,7 +65,6 @@ fn start_application(sites: &mut Sites, site: Site, output_bytes: usize, late_fr
             sleep(Duration::from_millis(50)).await;
         }
     });
-    drop(task);
 }
 
 /// Writes one output and commits its input's offset, in one transaction.

@@ -360,7 +360,9 @@ fn requests_to_an_old_source_are_pipelined() {
         source.groups = GROUPS;
         source.partitions[0].produce(3, 8, None);
     });
-    lab.link(&[("groups", ".*"), ("refresh.ms", "600000")]);
+    lab.link(&[]);
+    lab.alter_link(&[("groups", ".*"), ("refresh.ms", "600000")])
+        .unwrap();
     lab.catch_up().unwrap();
 
     let one_way = ROUND_TRIP / 2;

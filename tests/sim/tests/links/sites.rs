@@ -149,15 +149,13 @@ impl Sites {
     pub fn link(&mut self, site: Site, source: Site, configs: &'static [(&str, &str)]) {
         let source = self.addresses(source).join(",");
         self.on(site, async move |client, node| {
-            let all = [
-                &[
-                    ("bootstrap.servers", &*source),
-                    ("topics", ".*"),
-                    ("refresh.ms", "1000"),
-                ],
-                configs,
-            ]
-            .concat();
+            let mut all = vec![
+                ("bootstrap.servers", &*source),
+                ("topics", ".*"),
+                ("refresh.ms", "1000"),
+            ];
+            all.retain(|(usual, _)| configs.iter().all(|(key, _)| key != usual));
+            all.extend_from_slice(configs);
             client
                 .alter_configs(node, (ResourceKind::LINK, LINK), &all)
                 .await
