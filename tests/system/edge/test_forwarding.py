@@ -70,7 +70,7 @@ def test_skips_and_reports_records_that_are_too_large(hub, new_site):
     assert site.metric("rejected_records") == 2
 
     site.restart()
-    site.produce("a", ["later"])
+    site.produce("a", ["later"], partition=0)
     site.forwarded("later")
     site.expect(lag=0, rejected=2, resets=0, says="MESSAGE_TOO_LARGE")
 

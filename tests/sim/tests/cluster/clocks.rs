@@ -268,6 +268,7 @@ pub(crate) fn skewed_node_keeps_tombstones() {
         ("cleanup.policy", "compact"),
         ("segment.ms", "100"),
         ("min.cleanable.dirty.ratio", "0.01"),
+        ("message.timestamp.type", "LogAppendTime"),
     ];
     let mut cluster = start_with(with_frequent_checks(spec()), &configs);
     cluster.retry("write a tombstone", async |client| {

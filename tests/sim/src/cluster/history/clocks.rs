@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use super::Run;
+use super::topics::{PLAIN, TRANSACTIONAL};
 
 const HOUR_MS: i64 = 3_600_000;
 const DAY_MS: i64 = 24 * HOUR_MS;
@@ -27,9 +28,22 @@ impl Run {
         }
     }
 
+    /// Corrects the clock, and checks that its node has kept the records that nothing deletes.
+    /// Consumers would miss them only if that node were to lead.
     pub(super) fn correct_skewed_clock(&mut self) {
-        if let Some(node) = self.skewed {
-            self.cluster.set_clock_offset_ms(node, 0);
+        let Some(node) = self.skewed else { return };
+        self.cluster.set_clock_offset_ms(node, 0);
+
+        // A replica that is rebuilt from the bucket begins with a later log start offset.
+        if self.features.is_tiered {
+            return;
+        }
+        for (topic, partition) in [PLAIN, TRANSACTIONAL[0], TRANSACTIONAL[1]] {
+            let replica = self.cluster.replica(node, topic, partition);
+            if let Some(replica) = replica.filter(|replica| replica.log_start > 0) {
+                self.cluster
+                    .fail(&format!("nothing expires early: {replica}"));
+            }
         }
     }
 }
