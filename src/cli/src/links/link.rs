@@ -195,13 +195,24 @@ impl<'a> Link<'a> {
     /// Waits until the link has copied the source's current topics and configurations, and has read
     /// its group offsets. Those may still wait for mirrors that lag.
     pub(super) fn sync(&mut self, deadline: Instant) -> anyhow::Result<()> {
-        self.sync_for_switchover(&[], deadline)
+        self.run_sync(&[], deadline, deadline)
     }
 
     /// Like [`Self::sync`], but also waits until the offsets in `mirrors` are committed.
     pub(super) fn sync_for_switchover(
         &mut self,
         mirrors: &[String],
+        deadline: Instant,
+    ) -> anyhow::Result<()> {
+        self.run_sync(mirrors, deadline, deadline)
+    }
+
+    /// Like [`Self::sync_for_switchover`], but repeats a failed sync only until `retry_until`. A
+    /// sync that is only slow has until `deadline`.
+    pub(super) fn run_sync(
+        &mut self,
+        mirrors: &[String],
+        retry_until: Instant,
         deadline: Instant,
     ) -> anyhow::Result<()> {
         let mut id = RandomState::new().hash_one(self.name);
@@ -215,6 +226,9 @@ impl<'a> Link<'a> {
 
             // Keep waiting for a sync that is still running, and replace one that has failed.
             if error.error_code() != Some(ErrorCode::RequestTimedOut) {
+                if (retry_until..deadline).contains(&Instant::now()) {
+                    return Err(NoResponse(format!("the sync keeps failing: {error}")).into());
+                }
                 id = id.wrapping_add(1);
             }
             Ok(Err(Waiting::RequestFailed(error)))

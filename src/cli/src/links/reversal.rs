@@ -350,8 +350,9 @@ impl<'a> Reversal<'a> {
             ensure!(config.selects(&name), "it does not select {name}");
         }
 
+        let began = Instant::now();
         self.source
-            .sync(Instant::now() + self.timeout.min(CONNECT_TIMEOUT))?;
+            .run_sync(&[], began + CONNECT_TIMEOUT, began + self.timeout)?;
         let status = self.source.status()?;
         ensure!(
             status.source_cluster_id == cluster.id,

@@ -190,7 +190,16 @@ fn history(seed: u64) -> Result<i64, String> {
     let late_from = 1 + random(&mut sites, 120) as i64;
     start_application(&mut sites, old, 4_000, late_from);
     sites.link(new, old, &[("refresh.ms", "300")]);
-    sites.cluster.run_for(Duration::from_secs(3));
+
+    // Offsets must arrive although the source is never idle.
+    let deadline = sites.cluster.elapsed() + Duration::from_secs(2 + round_trip_ms / 25);
+    while position(&mut sites, new) <= 0 {
+        if sites.cluster.elapsed() > deadline {
+            sites.cluster.fail("no offset is synced");
+        }
+        sites.cluster.run_for(Duration::from_millis(200));
+    }
+
     let rate = ["0", "20000", "50000"][random(&mut sites, 3)];
     sites.set(new, "bytes.per.second", rate);
 
@@ -205,9 +214,9 @@ fn history(seed: u64) -> Result<i64, String> {
 
 #[test]
 fn after_a_failover_no_group_is_ahead_of_its_outputs() {
-    let positions = Vec::from_iter(seeds(4).map(|seed| history(seed).unwrap()));
-    println!("{positions:?}");
-    assert!(positions.iter().any(|position| *position > 0));
+    for seed in seeds(4) {
+        assert!(history(seed).unwrap() > 0, "seed {seed}");
+    }
 }
 
 #[test]
@@ -326,4 +335,27 @@ fn output_that_has_failed_over_alone_holds_offsets_back_while_it_is_selected() {
     sites.set(MIRROR, "topics", TOPIC);
     sites.act(MIRROR, &LinkAction::Sync);
     assert_eq!(sites.committed(MIRROR), 2);
+}
+
+#[test]
+fn offsets_wait_for_mirrors_with_a_prefix() {
+    let new: Site = &[2];
+    let mut sites = Sites::new(1, [SOURCE, new], |_| {});
+    let transaction = sites.begin(SOURCE, "open");
+    sites.send(SOURCE, &transaction, 0, "output");
+    sites.commit(SOURCE, 1);
+    sites.link(new, SOURCE, &[("topic.prefix", "east.")]);
+    sites.wait_for_link(new, |status| {
+        let notes = status.notes.concat();
+        notes
+            .contains("east.orders, which has an open")
+            .then_some(())
+    });
+
+    sites.end(SOURCE, transaction, true);
+    sites.act(new, &LinkAction::Sync);
+    let committed = sites.on(new, async |client, node| {
+        client.fetch_offset(node, "group", ("east.orders", 0)).await
+    });
+    assert_eq!(committed, 1);
 }

@@ -94,3 +94,16 @@ fn link_with_a_mirror_cannot_be_deleted() {
             .contains("read-only topic t")
     );
 }
+
+#[test]
+fn batch_has_a_result_for_each_request_and_a_limit() {
+    let mut controller = Controller::new(MetadataState::new(Arc::default()), 1, Nodes::one(1));
+    let limit = request::MirrorBatchRequest::PARTITIONS_MAX;
+    let hold = |reason: &str| request::MirrorRequest::Hold(Uuid::from_u128(1), reason.to_owned());
+    let mut requests = vec![hold("valid"); limit + 1];
+    requests[1] = hold(&"too long ".repeat(10_000));
+
+    let results = call(&mut controller, request::MirrorBatchRequest { requests });
+    let failed = (0..=limit).filter(|index| results[*index].is_err());
+    assert_eq!(Vec::from_iter(failed), [1, limit]);
+}

@@ -9,7 +9,7 @@ use tailwater_metadata::link::{
     ACTION_CONFIG, LinkAction, LinkStatus, PromotedTopic, TopicState, TopicStatus,
 };
 use tailwater_shards::sim::Party;
-use tailwater_shards::{now, sleep};
+use tailwater_shards::{Counter, now, sleep};
 use tailwater_sim::cluster::*;
 
 use crate::fixture::{Fixture, connect};
@@ -378,4 +378,43 @@ fn requests_to_an_old_source_are_pipelined() {
     for commits in commits.unwrap().into_values() {
         assert_eq!(commits.unwrap().pop_first().unwrap().1.offset, 2);
     }
+}
+
+#[test]
+fn groups_that_do_not_fit_in_one_response_are_read_one_by_one() {
+    use messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
+    const GROUPS: usize = 100;
+    const PARTITIONS: i32 = 12;
+    let [old, new]: [Site; 2] = [&[1], &[2]];
+    let mut sites = Sites::new(1, [old, new], |cluster| {
+        cluster.config_mut(old[0]).memory_bytes = 128 << 20;
+    });
+    let added = sites.admin(old, async |client| {
+        client.add_partitions(TOPIC, PARTITIONS, false).await
+    });
+    added.unwrap();
+    sites.commit(old, 0);
+
+    let groups = Vec::from_iter((0..GROUPS).map(group));
+    sites.for_each(old, groups, async |client, node, group| {
+        let partition = |index| {
+            OffsetCommitRequestPartition::default()
+                .with_partition_index(index)
+                .with_committed_metadata(Some(text(&"m".repeat(4_000))))
+        };
+        let topic = OffsetCommitRequestTopic::default()
+            .with_name(text(TOPIC))
+            .with_partitions((0..PARTITIONS).map(partition).collect());
+        let request = messages::OffsetCommitRequest::default()
+            .with_group_id(text(group))
+            .with_topics(vec![topic]);
+        let response = client.call(node, 7, &request).await?;
+        assert_eq!(response.topics[0].partitions[0].error_code, 0);
+        Ok(())
+    });
+
+    sites.link(new, old, &[("refresh.ms", "600000")]);
+    sites.act(new, &LinkAction::Sync);
+    assert!(sites.cluster.counter(old[0], Counter::ResponsesTooLarge) > 0);
+    assert_eq!(sites.wait_for_link(new, |status| status.groups), GROUPS + 1);
 }
