@@ -181,7 +181,7 @@ func main() {
 		exitOnError(member(a[0], a[1], a[2], a[3], a[4], a[5], a[6:]...))
 		return
 	case "probe":
-		exitOnError(probe(a[0], a[1]))
+		exitOnError(probe(a[0], a[1], a[2]))
 		return
 	case "sequence":
 		exitOnError(sequence(a[0], a[1], a[2], a[3]))

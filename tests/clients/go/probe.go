@@ -10,7 +10,11 @@ import (
 )
 
 // probe runs a producer and a consumer with default settings. See tests/system/cluster/test_client_failover.py.
-func probe(bootstrap, topic string) error {
+func probe(bootstrap, topic, intervalMs string) error {
+	interval, err := time.ParseDuration(intervalMs + "ms")
+	if err != nil {
+		return err
+	}
 	seeds, ctx := kgo.SeedBrokers(strings.Split(bootstrap, ",")...), context.Background()
 	producer, err := kgo.NewClient(seeds)
 	if err != nil {
@@ -31,6 +35,6 @@ func probe(bootstrap, topic string) error {
 			exitOnError(err)
 			fmt.Printf("producer %s\n", r.Value)
 		})
-		time.Sleep(10 * time.Millisecond)
+		time.Sleep(interval)
 	}
 }

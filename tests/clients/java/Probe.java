@@ -17,7 +17,7 @@ public final class Probe {
         for (int number = 0; ; number++) {
             String value = number + "@" + System.currentTimeMillis();
             producer.send(new ProducerRecord<>(args[1], value), (at, error) -> System.out.println("producer " + (error == null ? value : error)));
-            Thread.sleep(10);
+            Thread.sleep(Long.parseLong(args[2]));
         }
     }
 

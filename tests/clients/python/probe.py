@@ -6,7 +6,7 @@ import time
 
 from confluent_kafka import Consumer, Producer, TopicPartition
 
-BOOTSTRAP, TOPIC = sys.argv[1:]
+BOOTSTRAP, TOPIC, INTERVAL_MS = sys.argv[1:]
 
 
 def report(role, message):
@@ -19,7 +19,9 @@ consumer.assign([TopicPartition(TOPIC, 0, 0)])
 for number in itertools.count():
     value = f"{number}@{time.time_ns() // 1_000_000}"
     producer.produce(TOPIC, value, on_delivery=lambda _, message: report("producer", message))
-    time.sleep(0.01)
-    producer.poll(0)
-    while (received := consumer.poll(0)) is not None:
-        report("consumer", received)
+    due = time.monotonic() + int(INTERVAL_MS) / 1000
+    while time.monotonic() < due:
+        time.sleep(0.01)
+        producer.poll(0)
+        while (received := consumer.poll(0)) is not None:
+            report("consumer", received)

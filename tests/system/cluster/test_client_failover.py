@@ -1,6 +1,6 @@
 """Kills and restarts nodes under clients with default settings, and prints the delays that they see.
 
-No check depends on those delays. A probe sends a value `NUMBER@UNIX_MS` every 10 ms. It prints `producer VALUE` when the
+No check depends on those delays. A probe sends a value `NUMBER@UNIX_MS` at a fixed interval. It prints `producer VALUE` when the
 value is acknowledged, `producer ERROR` if it is not, and `consumer VALUE` when it is read.
 """
 
@@ -30,11 +30,11 @@ ROUNDS = 3
 RECORDS_BETWEEN_KILLS = 1100
 
 
-def start_probe(cluster, client, topic):
+def start_probe(cluster, client, topic, interval_ms):
     """Returns the (Unix time, value) pairs of the producer and the consumer, which keep growing."""
     with (cluster.work / f"{topic}.log").open("a") as log:
         process = subprocess.Popen(
-            [*PROBES[client], cluster.bootstrap, topic], stdout=subprocess.PIPE, stderr=log, text=True
+            [*PROBES[client], cluster.bootstrap, topic, str(interval_ms)], stdout=subprocess.PIPE, stderr=log, text=True
         )
     cluster.cleanup.callback(process.kill)
     events = {"producer": [], "consumer": []}
@@ -77,7 +77,7 @@ def test_client_failover(cluster):
     clients = {}
     for name in PROBES:
         cluster.create_topic(name, 1)
-        clients |= start_probe(cluster, name, name)
+        clients |= start_probe(cluster, name, name, interval_ms=10)
     for kills_controller in [False, True] * ROUNDS:
         controller = cluster.controller()
         victim = controller if kills_controller else cluster.others(controller)[0]
@@ -116,12 +116,14 @@ def cluster_with_bucket(deploy):
 def test_rolling_restart(cluster_with_bucket):
     cluster, clients = cluster_with_bucket, {}
     topics = {f"{client}-{mode}": (client, mode) for client in PROBES for mode in MODES}
-    for topic, (client, mode) in topics.items():
+    for topic, (_, mode) in topics.items():
         cluster.command("topics", "create", topic, "-p", 1, "--storage-mode", mode)
         cluster.wait(
             f"all nodes know {topic}", lambda name=topic: all(node.partitions(name) for node in cluster.running())
         )
-        clients |= start_probe(cluster, client, topic)
+    first_leaders = {topic: cluster.leader(topic, 0) for topic in topics}
+    for topic, (client, _) in topics.items():
+        clients |= start_probe(cluster, client, topic, interval_ms=100)
     cluster.wait(
         "hybrid topics have uploaded records",
         lambda: all(
@@ -129,21 +131,19 @@ def test_rolling_restart(cluster_with_bucket):
             for client in PROBES
         ),
     )
-    wait_for_records(cluster, clients, 100)
-
-    def leaders():
-        return {topic: cluster.leader(topic, 0) for topic in topics}
+    wait_for_records(cluster, clients, 20)
 
     # Each node stops as soon as the previous one is in sync, so every leader and the controller move.
-    original_leaders, began = leaders(), time.time()
+    began = time.time()
     for node in cluster.running():
         node.stop()
         node.start()
         url = f"http://{node.admin}/readyz/in-sync"
         cluster.wait(f"{node} is in sync", lambda url=url: request("GET", url).status == 200)
     cluster.say(f"the restarts took {time.time() - began:.1f} s")
-    cluster.wait("all partitions have returned to their nodes", lambda: leaders() == original_leaders)
-    wait_for_records(cluster, clients, RECORDS_BETWEEN_KILLS)
+    for topic, node in first_leaders.items():
+        cluster.wait(f"{topic} has returned to {node}", lambda name=topic, node=node: cluster.leader(name, 0) is node)
+    wait_for_records(cluster, clients, 100)
 
     for topic, (client, mode) in topics.items():
         # The probe's consumer may have read a record that was lost afterwards, so read the log again.

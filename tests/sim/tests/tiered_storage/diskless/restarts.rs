@@ -82,17 +82,15 @@ fn check_waits_for(tiered: &Tiered, node: i32, phrase: &str) {
     assert!(reason.contains(phrase), "node {node} reports {reason:?}");
 }
 
-/// Restarts all nodes twice under load, which begins `warm_up` earlier. Checks that all partitions
-/// return and no record is lost, and returns the slowest delivery.
-fn restart_under_load(warm_up: Duration) -> Duration {
+#[test]
+fn rolling_restart_stalls_no_partition_and_all_return() {
     let mut tiered = start_with_default_intervals(ClusterSpec::new(3));
     tiered.create_topic(LOCAL, &[&NODES], &[]);
     let is_stopped = Rc::new(Cell::new(false));
     let partitions = [(TOPIC, 0), (TOPIC, 1), (TOPIC, 2), (LOCAL, 0)];
     let producers =
         partitions.map(|partition| spawn_producer(&mut tiered, partition, Rc::clone(&is_stopped)));
-    // Skip the checks of the invariants meanwhile, which read the whole bucket.
-    tiered.sim.run_for(warm_up);
+    tiered.run_for(ms(3000));
 
     // In two rounds, each node stops the moment that the previous one is in sync. The controller is
     // among them.
@@ -110,11 +108,10 @@ fn restart_under_load(warm_up: Duration) -> Duration {
     tiered.run_for(ms(3000));
     is_stopped.set(true);
 
-    let mut slowest = Duration::ZERO;
     for ((topic, index), producer) in partitions.into_iter().zip(&producers) {
         let deliveries = tiered.join(producer);
         println!("{topic}-{index}: slowest {:?}", deliveries.slowest);
-        slowest = slowest.max(deliveries.slowest);
+        assert!(deliveries.slowest < STALL_MAX);
         let records = tiered.consume(topic, index, Isolation::ReadCommitted);
         for (offset, value) in deliveries.acknowledged {
             let record = records.iter().find(|record| record.offset == offset);
@@ -123,18 +120,41 @@ fn restart_under_load(warm_up: Duration) -> Duration {
     }
     assert_eq!(diskless_leaders(&tiered), NODES.map(Some));
     tiered.check_no_alarm();
-    slowest
 }
 
 #[test]
-fn rolling_restart_stalls_no_partition_and_all_return() {
-    assert!(restart_under_load(ms(3000)) < STALL_MAX);
-}
+fn handover_replays_a_journal_of_ten_minutes() {
+    /// The objects that a shard stores at the default interval until its segments roll.
+    const OBJECTS: i64 = 2400;
 
-#[test]
-#[ignore = "takes a minute"]
-fn rolling_restart_with_the_longest_journals() {
-    assert!(restart_under_load(ms(590_000)) < 3 * STALL_MAX);
+    // Write the journal quickly, and without the invariants, which read the whole bucket.
+    let mut tiered = start_with_default_intervals(ClusterSpec::new(3));
+    tiered.bucket.heal();
+    let remote = tiered.config_mut(1).remote.as_mut().unwrap();
+    remote.journal_interval_ms = 1;
+    tiered.restart(1);
+    tiered.wait_until_node_in_sync(1);
+    tiered.reassign(TOPIC, 0, &[1]);
+    tiered.write();
+    let producer = tiered.spawn(async |client| {
+        for _ in 0..OBJECTS {
+            let batch = build_batch(BatchBuilder::new(), [("key", "value")]);
+            client.produce(1, PARTITION, -1, None, batch).await.unwrap();
+        }
+    });
+    while !producer.is_done() {
+        tiered.sim.run_for(ms(100));
+    }
+
+    tiered.bucket.inject(BucketFault::Slow(ms(50)));
+    tiered.check_interval = ms(100);
+    let began = tiered.elapsed();
+    tiered.begin_stop(1);
+    tiered.wait_for_leader(TOPIC, 0, &[1]);
+    assert_eq!(tiered.write(), OBJECTS + 2);
+    let stall = tiered.elapsed() - began;
+    println!("the handover took {stall:?}");
+    assert!(stall < 2 * STALL_MAX);
 }
 
 #[test]
