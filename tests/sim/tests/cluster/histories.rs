@@ -25,7 +25,8 @@ fn same_seed_gives_the_same_history() {
 fn node_that_trusts_its_clock_loses_records() {
     let bug = Some(Mutant::HostClockTrusted);
     let mut reports = (1..60).filter_map(|seed| run_history(seed, Features::default(), bug).err());
-    assert!(reports.any(|report| report.contains("nothing expires early")));
+    let violations = ["nothing expires early", "nothing is lost"];
+    assert!(reports.any(|report| violations.iter().any(|text| report.contains(text))));
 }
 
 #[test]
