@@ -8,7 +8,7 @@ use tailwater_record::BatchBuilder;
 use tailwater_shards::Counter;
 use tailwater_sim::BucketFault;
 use tailwater_sim::cluster::{
-    ClusterSpec, Isolation, PartitionName, RequestError, ResponseError, build_batch,
+    ClusterSpec, CoordinatorKey, Isolation, PartitionName, RequestError, ResponseError, build_batch,
 };
 
 use crate::fixture::{A, B, BROKER, C, PARTITION, TOPIC, Tiered, cluster_spec, ms};
@@ -264,6 +264,36 @@ fn disk_that_fills_in_an_outage_keeps_its_records_and_is_freed_afterwards() {
         disks.write(&[PARTITION], DISK_RECORDS);
         disks.check_logs();
     }
+}
+
+/// Markers do not wait for space. Evicting them must not keep producers waiting for ever.
+#[test]
+fn disk_that_is_full_of_other_data_is_reported_while_markers_arrive() {
+    let mut disks = SmallDisks::start(ClusterSpec::standalone());
+    disks.create(TOPIC, 1, &[BROKER], &[HYBRID]);
+    let tiered = &mut disks.tiered;
+    let producer = tiered.retry("initialize a producer", async |client| {
+        let key = CoordinatorKey::Transaction("id");
+        let node = client.find_coordinator(key).await?;
+        client.init_producer(node, Some("id"), false).await
+    });
+    tiered.spawn(async move |client| {
+        loop {
+            _ = client
+                .add_partition_to_txn(BROKER, &producer, PARTITION)
+                .await;
+            _ = client.end_txn(BROKER, &producer, false).await;
+            tailwater_shards::sleep(ms(500)).await;
+        }
+    });
+
+    tiered.run_for(ms(2_000));
+    tiered.fill_disk(BROKER, 900 << 10);
+    tiered.wait_until("the disk to count as full", ms(15_000), |cluster| {
+        let mut is_full = false;
+        cluster.for_each_broker(BROKER, |broker| is_full |= broker.is_disk_full());
+        is_full
+    });
 }
 
 #[test]

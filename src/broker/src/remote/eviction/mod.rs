@@ -9,10 +9,11 @@
 //! 3. [`requests`] has each shard wake the tiering tasks of those partitions, which do the work.
 //!
 //! If producers are faster than that, the disk fills nevertheless. Appends then wait for as long as
-//! the rounds make progress, and are rejected only once they have stalled.
+//! the rounds make progress, and are rejected only once they have [stalled](stall).
 
 mod plan;
 mod requests;
+mod stall;
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -23,11 +24,11 @@ use futures_util::future::{Either, select};
 use tailwater_backoff::Backoff;
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{Instant, ShardId, YieldBudget, now, sleep, spawn, timeout};
-use tailwater_storage::LocalUsage;
 
 use self::plan::{Plan, Survey};
 use self::requests::LeaderCalls;
 pub use self::requests::{UploadClient, UploadRequest, UploadResponse};
+use self::stall::{STALL_MAX, StallDetector};
 use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
 
@@ -37,10 +38,6 @@ const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// The longest pause while the disk is full.
 const FULL_DISK_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// How long appends wait for an eviction while no round makes progress.
-const STALL_MAX: Duration = Duration::from_secs(10);
-/// How long appends wait for the file system to free the last segments that were deleted.
-const DELETION_TIME_MAX: Duration = Duration::from_secs(2);
 /// The longest time after startup in which a node that does not use the bucket yet is not stalled.
 /// A node first makes sure that no copy of it is running.
 const STARTUP_TIME_MAX: Duration = Duration::from_secs(60);
@@ -64,9 +61,9 @@ pub(super) fn start(broker: &Rc<BrokerShard>) {
         let evictor = Evictor {
             broker: Rc::clone(broker),
             started: now(),
-            previous: Progress::default(),
+            requested_bytes: 0,
             was_out_of_space: false,
-            last_progress: None,
+            stall: StallDetector::default(),
             unlogged_eviction_bytes: 0,
             unlogged_upload_bytes: 0,
             next_log: now(),
@@ -95,23 +92,14 @@ async fn watch_space(broker: Rc<BrokerShard>) {
     }
 }
 
-/// The totals by which the next round recognizes progress.
-#[derive(Clone, Copy, Default)]
-struct Progress {
-    /// The size of the segments whose eviction or upload is pending.
-    requested_bytes: u64,
-    uploaded_bytes: u64,
-}
-
 /// The task that runs a node's rounds.
 struct Evictor {
     broker: Rc<BrokerShard>,
     started: Instant,
-    /// The totals after the previous round.
-    previous: Progress,
+    /// The size of the segments whose eviction or upload was pending after the previous round.
+    requested_bytes: u64,
     was_out_of_space: bool,
-    /// The time from which a stall is measured.
-    last_progress: Option<Instant>,
+    stall: StallDetector,
     unlogged_eviction_bytes: u64,
     unlogged_upload_bytes: u64,
     next_log: Instant,
@@ -130,7 +118,7 @@ impl Evictor {
             };
             if self.was_out_of_space {
                 _ = timeout(backoff.next_delay().min(FULL_DISK_PAUSE_MAX), woken).await;
-            } else if self.previous.requested_bytes > 0 {
+            } else if self.requested_bytes > 0 {
                 _ = timeout(backoff.next_delay(), woken).await;
             } else {
                 woken.await;
@@ -146,24 +134,21 @@ impl Evictor {
         }
     }
 
-    /// Runs one round. Returns whether it has found progress or made new requests.
+    /// Runs one round. Returns whether it has found requests completed or made new ones.
     async fn run_round(&mut self) -> bool {
         let survey = self.survey().await;
         let plan = Arc::new(survey.plan());
         let planned_bytes = plan.eviction_bytes + plan.upload_bytes;
         self.log(&survey, &plan);
 
-        // Uploads that fail in the end are no progress, however many bytes they send.
-        let has_progress = survey.requested_bytes() < self.previous.requested_bytes
-            || (survey.uploaded_bytes > self.previous.uploaded_bytes && !survey.is_bucket_failing);
-        let is_expected = self.expects_eviction(&survey, has_progress);
+        let is_starting =
+            self.broker.backup.borrow().is_none() && self.started.elapsed() < STARTUP_TIME_MAX;
+        let is_expected = self.stall.expects_eviction(&survey, is_starting, now());
+        let has_completed_requests = survey.requested_bytes() < self.requested_bytes;
+        self.requested_bytes = survey.requested_bytes() + planned_bytes;
         self.was_out_of_space = survey.is_out_of_space();
-        self.previous = Progress {
-            requested_bytes: survey.requested_bytes() + planned_bytes,
-            uploaded_bytes: survey.uploaded_bytes,
-        };
 
-        let has_requests = self.previous.requested_bytes > 0;
+        let has_requests = self.requested_bytes > 0;
         let apply = async move |broker: &Rc<BrokerShard>| {
             broker.storage.set_eviction_expected(is_expected);
             if has_requests {
@@ -171,7 +156,7 @@ impl Evictor {
             }
         };
         self.broker.broadcast(apply).await;
-        has_progress || planned_bytes > 0
+        has_completed_requests || planned_bytes > 0
     }
 
     async fn survey(&self) -> Survey {
@@ -181,9 +166,7 @@ impl Evictor {
             let partitions = broker.partitions.borrow().all();
             for partition in partitions {
                 work.spend(1).await;
-                if let Some(usage) = partition.local_usage()
-                    && usage != LocalUsage::default()
-                {
+                if let Some(usage) = partition.local_usage() {
                     survey.uploaded_bytes += partition.uploaded_bytes();
                     survey.partitions.push((partition.tp(), usage));
                 }
@@ -216,27 +199,6 @@ impl Evictor {
         let spare_bytes = self.broker.storage.measure_spare_bytes().await;
         survey.spare_bytes = spare_bytes.unwrap_or(u64::MAX / 2);
         survey
-    }
-
-    /// Returns whether appends that find the disk full should wait instead of being rejected.
-    fn expects_eviction(&mut self, survey: &Survey, has_progress: bool) -> bool {
-        // A disk that has just become full gets a whole period, unless the bucket is known to fail.
-        let can_free_space = !survey.partitions.is_empty() || survey.bucket_replica_bytes > 0;
-        let has_become_full = survey.is_out_of_space() && !self.was_out_of_space;
-        let is_starting =
-            self.broker.backup.borrow().is_none() && self.started.elapsed() < STARTUP_TIME_MAX;
-        let gets_time = can_free_space && (has_become_full || is_starting);
-        if has_progress || (gets_time && !survey.is_bucket_failing) {
-            self.last_progress = Some(now());
-        }
-
-        // While there is space, the next round decides. It starts as soon as the disk is full.
-        let limit = if can_free_space {
-            STALL_MAX
-        } else {
-            DELETION_TIME_MAX
-        };
-        !survey.is_out_of_space() || self.last_progress.is_some_and(|at| at.elapsed() < limit)
     }
 
     /// Logs the requests since the last message, unless that was recent.

@@ -32,7 +32,7 @@ pub(super) struct Survey {
     pub(super) spare_bytes: u64,
     /// One entry for each shard.
     pub(super) demands: Vec<SpaceDemand>,
-    /// The tiered partitions that have local records.
+    /// The tiered partitions.
     pub(super) partitions: Vec<(TopicPartition, LocalUsage)>,
     /// The size of the bucket replicas.
     pub(super) bucket_replica_bytes: u64,
@@ -64,11 +64,16 @@ impl Survey {
         self.sum(|usage| usage.requested_bytes)
     }
 
+    /// Returns the space that uploads and evictions could free.
+    pub(super) fn freeable_bytes(&self) -> u64 {
+        let others = self.sum(|usage| usage.unuploaded_bytes + usage.requested_bytes);
+        self.evictable_bytes() + others + self.bucket_replica_bytes
+    }
+
     pub(super) fn plan(&self) -> Plan {
         let free_bytes = self.free_bytes();
         let unuploaded_bytes = self.sum(|usage| usage.unuploaded_bytes);
-        let evictable_bytes =
-            self.sum(|usage| usage.evictable.iter().map(|segment| segment.bytes).sum());
+        let evictable_bytes = self.evictable_bytes();
         let usable_bytes = free_bytes + evictable_bytes + unuploaded_bytes;
 
         // Also keep room for each shard's next WAL file, without which its appends would stop.
@@ -101,6 +106,10 @@ impl Survey {
         let unflushed = self.demands.iter().map(|demand| demand.unflushed_bytes);
         let needed_bytes = unflushed.max().unwrap_or(0) * self.demands.len() as u64;
         self.spare_bytes.saturating_sub(needed_bytes)
+    }
+
+    fn evictable_bytes(&self) -> u64 {
+        self.sum(|usage| usage.evictable.iter().map(|segment| segment.bytes).sum())
     }
 
     fn sum(&self, bytes_of: impl Fn(&LocalUsage) -> u64) -> u64 {
