@@ -45,7 +45,7 @@ pub use admin::Election;
 pub use batch::{Batch, Record, build_batch};
 pub use client::{CoordinatorKey, KafkaClient, Leader, RequestError, text};
 pub use fixture::{ClusterSpec, SimCluster, WAIT_MAX};
-pub use history::{HistoryStats, run_full_disk_history, run_history};
+pub use history::{DiskFault, HistoryStats, run_full_disk_history, run_history};
 pub use node::{CLIENT_PORT, CLUSTER_PORT};
 pub use replicas::ReplicaView;
 pub use requests::{FetchFrom, Fetched, PartitionName, ProducerSession};

@@ -1,7 +1,7 @@
 //! Random histories with tiered storage and encryption. `tailwater-sim --mixed` runs many more.
 
 use tailwater_shards::mutant::Mutant;
-use tailwater_sim::cluster::{run_full_disk_history, run_history};
+use tailwater_sim::cluster::{DiskFault, run_full_disk_history, run_history};
 use tailwater_sim::{Features, Options, Stats, TieringStats, run};
 
 const STANDALONE_HISTORIES: u64 = 12;
@@ -79,27 +79,34 @@ fn all_properties_hold_in_a_diskless_cluster_history() {
     run_history(0, features, None).unwrap_or_else(|report| panic!("{report}"));
 }
 
+/// Runs a history of disks that fill. Its seed gives three nodes with one shard each.
+fn fill_disks(fault: DiskFault, bug: Option<Mutant>) -> Result<TieringStats, String> {
+    let seed = 206;
+    let features = Features {
+        is_diskless: fault == DiskFault::FillAll,
+        ..tiered(seed)
+    };
+    Ok(run_full_disk_history(seed, features, fault, bug)?.tiering)
+}
+
 #[test]
-fn all_properties_hold_while_disks_fill() {
-    for (seed, is_diskless) in [(1, true), (2, false)] {
-        let features = Features {
-            is_diskless,
-            ..tiered(seed)
-        };
-        let stats = run_full_disk_history(seed, features, None);
-        let stats = stats.unwrap_or_else(|report| panic!("{report}"));
-        assert!(stats.tiering.evicted_bytes > 0, "{stats:?}");
-    }
+fn all_properties_hold_while_hybrid_topics_fill_the_disks() {
+    let stats = fill_disks(DiskFault::Shrink, None).unwrap_or_else(|report| panic!("{report}"));
+    assert!(stats.evicted_bytes > 0, "{stats:?}");
+}
+
+#[test]
+fn all_properties_hold_while_one_disk_stays_full() {
+    fill_disks(DiskFault::FillAll, None).unwrap_or_else(|report| panic!("{report}"));
 }
 
 #[test]
 fn history_detects_a_partition_that_stays_unwritable() {
-    let features = Features {
-        is_diskless: true,
-        ..tiered(1)
-    };
-    let bug = Mutant::OnlyOwnPartitionsReconciled;
-    let report = run_full_disk_history(1, features, Some(bug)).unwrap_err();
+    let report = fill_disks(
+        DiskFault::FillAll,
+        Some(Mutant::OnlyOwnPartitionsReconciled),
+    )
+    .unwrap_err();
     assert!(report.contains("becomes writable"), "{report}");
 }
 

@@ -24,13 +24,24 @@ const FILLING_TIME_MAX: Duration = Duration::from_secs(15);
 /// The partitions that have not acknowledged a probe yet, each with its last error.
 type Unwritten = Rc<RefCell<BTreeMap<Tp, Option<RequestError>>>>;
 
+/// A way in which all disks of a cluster run out of space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiskFault {
+    /// The disks are so small that the clients fill them.
+    Shrink,
+    /// Other data fills the disks, and all but one are then freed.
+    FillAll,
+}
+
 impl Run {
-    /// Injects each fault of this module once, and then repairs them. Returns their number.
-    pub(super) fn inject_disk_faults(&mut self) -> u64 {
-        self.shrink_disks();
-        self.fill_all_disks(self.cluster.node_ids().end - 1);
+    /// Injects `fault`, and then repairs it. Returns the number of faults.
+    pub(super) fn inject_disk_fault(&mut self, fault: DiskFault) -> u64 {
+        match fault {
+            DiskFault::Shrink => self.shrink_disks(),
+            DiskFault::FillAll => self.fill_all_disks(self.cluster.node_ids().end - 1),
+        }
         self.repair_all();
-        2
+        1
     }
 
     /// Leaves each disk little more than its reserve, and lets the clients write for a while.
@@ -110,6 +121,7 @@ impl Run {
                 unwritten.borrow()
             ));
         }
+        self.cluster.note("every partition is writable");
         self.ledger.borrow_mut().is_operator_away = false;
     }
 

@@ -33,6 +33,7 @@ use tailwater_shards::Counter;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sim::DiskBackup;
 
+pub use self::disks::DiskFault;
 use self::ledger::Ledger;
 use self::placements::PlacementSchedule;
 use self::topics::{CACHED, Tp};
@@ -79,16 +80,17 @@ pub fn run_history(
     run_with(seed, features, mutant, Run::inject_faults)
 }
 
-/// Like [`run_history`], with disks that fill as the only faults.
+/// Like [`run_history`], with `fault` as the only fault.
 ///
 /// # Errors
 /// The report of the first violation.
 pub fn run_full_disk_history(
     seed: u64,
     features: Features,
+    fault: DiskFault,
     mutant: Option<Mutant>,
 ) -> Result<HistoryStats, String> {
-    run_with(seed, features, mutant, Run::inject_disk_faults)
+    run_with(seed, features, mutant, |run| run.inject_disk_fault(fault))
 }
 
 /// Runs a history. `inject_faults` repairs its faults in the end, and returns their number.
@@ -96,7 +98,7 @@ fn run_with(
     seed: u64,
     features: Features,
     mutant: Option<Mutant>,
-    inject_faults: fn(&mut Run) -> u64,
+    inject_faults: impl FnOnce(&mut Run) -> u64,
 ) -> Result<HistoryStats, String> {
     mutant::set(mutant);
     let run = || Run::new(seed, features).run(inject_faults);
@@ -196,7 +198,7 @@ impl Run {
         }
     }
 
-    fn run(mut self, inject_faults: fn(&mut Self) -> u64) -> HistoryStats {
+    fn run(mut self, inject_faults: impl FnOnce(&mut Self) -> u64) -> HistoryStats {
         self.cluster.start_all();
         self.cluster.wait_until_ready();
         topics::create(&mut self.cluster, &mut self.rng, self.features);
