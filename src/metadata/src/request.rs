@@ -454,7 +454,7 @@ pub enum MirrorRequest {
 
 impl MirrorRequest {
     /// Returns the number of partitions, at least 1, with which the request counts in a
-    /// [`MirrorBatchRequest`]. Returns `None` for a request about a whole link, which is sent alone.
+    /// [`MirrorBatchRequest`]. A request about a whole link has `None`, and is sent alone.
     pub fn batched_partitions(&self) -> Option<usize> {
         let partitions = match self {
             Self::Sync { source, .. } => source.origin.epochs.len(),

@@ -35,8 +35,8 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    /// Reads the offsets in `topics` of the groups that match `pattern`, without any ends. Waits for
-    /// the transactions that commit offsets in the topics `switching`.
+    /// Reads the offsets in `topics` of the groups that match `pattern`, without any ends. Waits
+    /// for the transactions that commit offsets in the topics `switching`.
     pub(super) async fn read(
         broker: &Broker,
         client: &mut Client<OnShard>,
