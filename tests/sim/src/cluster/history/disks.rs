@@ -9,7 +9,7 @@ use tailwater_record::BatchBuilder;
 use tailwater_shards::sleep;
 
 use super::ledger::{Ledger, RecordId};
-use super::topics::{ALL, CACHED, DEAD_LETTERS, SCRATCH, TOGGLED, Tp};
+use super::topics::{ALL, CACHED, DEAD_LETTERS, PLAIN, SCRATCH, TOGGLED, Tp};
 use super::{Run, has_no_candidate};
 use crate::cluster::{KafkaClient, RequestError, ResponseError, SimCluster, WAIT_MAX, build_batch};
 
@@ -18,8 +18,6 @@ const PROBE_WRITER: u32 = u32::MAX;
 const PROBE_PAUSE: Duration = Duration::from_millis(100);
 /// The free space of a full disk, which is half of the reserve.
 const FULL_DISK_FREE_BYTES: u64 = 512 << 10;
-/// Long enough for every node to measure its disk, and to give up on evictions.
-const FILLING_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// The partitions that have not acknowledged a probe yet, each with its last error.
 type Unwritten = Rc<RefCell<BTreeMap<Tp, Option<RequestError>>>>;
@@ -38,7 +36,10 @@ impl Run {
     pub(super) fn inject_disk_fault(&mut self, fault: DiskFault) -> u64 {
         match fault {
             DiskFault::Shrink => self.shrink_disks(),
-            DiskFault::FillAll => self.fill_all_disks(self.cluster.node_ids().end - 1),
+            DiskFault::FillAll => {
+                let leader = self.cluster.wait_for_leader(PLAIN.0, PLAIN.1, &[]);
+                self.fill_all_disks(leader);
+            }
         }
         self.repair_all();
         1
@@ -69,22 +70,35 @@ impl Run {
         self.ledger.borrow_mut().is_operator_away = true;
 
         let others: Vec<i32> = self.cluster.node_ids().filter(|id| *id != last).collect();
-        for nodes in [&others[..], &[last]] {
-            for node in nodes {
-                self.cluster.allow_exit(*node, true);
-                self.cluster.fill_disk(*node, FULL_DISK_FREE_BYTES);
-            }
-            self.wait(FILLING_TIME_MAX, |cluster| {
-                nodes.iter().all(|node| is_disk_full(cluster, *node))
-            });
-            // Let the controller learn of it.
-            self.wait(Duration::from_secs(1), |_| false);
-        }
+        self.fill_until_rejecting(&others);
+        self.fill_until_rejecting(&[last]);
 
         for node in others {
             self.cluster.repair_disk(node);
         }
         self.check_all_partitions_become_writable(Some(last));
+    }
+
+    /// Fills the disks of `nodes`, and takes whatever they free, until they all reject appends.
+    fn fill_until_rejecting(&mut self, nodes: &[i32]) {
+        let end = self.cluster.elapsed() + WAIT_MAX;
+        loop {
+            let are_full = nodes.iter().all(|node| is_disk_full(&self.cluster, *node));
+            for node in nodes {
+                self.cluster.allow_exit(*node, true);
+                self.cluster.fill_disk(*node, FULL_DISK_FREE_BYTES);
+            }
+
+            // After the last round, this lets the controller learn of the full disks.
+            self.wait(Duration::from_secs(1), |_| false);
+            if are_full {
+                return;
+            }
+            if self.cluster.elapsed() > end {
+                let message = format!("a full disk is reported: not by all of {nodes:?}");
+                self.cluster.fail(&message);
+            }
+        }
     }
 
     /// Checks that every partition acknowledges a write with acks=all while no administrator
