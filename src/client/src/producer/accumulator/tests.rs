@@ -11,7 +11,7 @@ fn partition() -> TopicPartition {
 }
 
 fn error(code: ErrorCode) -> Result<Accepted, Error> {
-    Error::check(code.code(), None, String::new).map(|()| 0)
+    Error::check(code.code(), None, String::new).map(|()| Accepted::default())
 }
 
 /// Returns an accumulator with `records` numbered records for broker 1, each in a batch of its own.
