@@ -7,10 +7,10 @@ use tailwater_metadata::config::{
     Alteration, ConfigChange, ConfigOperation, ConfigResource, ResourceKind,
 };
 use tailwater_metadata::request::*;
-use tailwater_metadata::{Requester, 
+use tailwater_metadata::{
     BrokerIdentity, ControllerRequest, CreatePartitions, CreateTopic, Endpoint, JournalMark,
-    JournalMarkUpdate, METADATA_FORMAT_FEATURE, Origin, Phase, QuotaAlteration, SourceEpoch,
-    SourceTopic, TopicKey, Upsertion, supported_features,
+    JournalMarkUpdate, METADATA_FORMAT_FEATURE, Origin, Phase, QuotaAlteration, Requester,
+    SourceEpoch, SourceTopic, TopicKey, Upsertion, supported_features,
 };
 use tailwater_security::{
     Acl, AclFilter, Entity, EntityName, Filter, NamePattern, Operation, PatternFilter, Permission,
@@ -133,8 +133,8 @@ fn heartbeat(broker_id: i32, wants_shutdown: bool) -> Step {
         wants_shutdown,
         is_degraded: false,
         bucket: None,
- awaits_bucket: false,
- vouched_generation: None,
+        awaits_bucket: false,
+        vouched_generation: None,
     }))
 }
 
@@ -181,7 +181,9 @@ fn configure(kind: ResourceKind, name: &str, key: &str, value: &str) -> Step {
     };
     request(AlterConfigsRequest {
         changes: vec![change],
-        validate_only: false, requester: Requester::Administrator})
+        validate_only: false,
+        requester: Requester::Administrator,
+    })
 }
 
 fn topic(name: &str, num_partitions: i32) -> CreateTopic {
@@ -197,7 +199,9 @@ fn topic(name: &str, num_partitions: i32) -> CreateTopic {
 fn create(topic: CreateTopic, id: Uuid) -> Step {
     request(CreateTopicsRequest {
         topics: vec![(topic, id)],
-        validate_only: false, requester: Requester::Administrator})
+        validate_only: false,
+        requester: Requester::Administrator,
+    })
 }
 
 fn topics() -> Vec<Step> {
@@ -210,9 +214,13 @@ fn topics() -> Vec<Step> {
         create(topic("u", 3), Uuid::from_u128(2)),
         request(CreatePartitionsRequest {
             topics: vec![grow("t", 3, Some(vec![vec![4, 1, 2]])), grow("u", 4, None)],
-            validate_only: false, requester: Requester::Administrator}),
+            validate_only: false,
+            requester: Requester::Administrator,
+        }),
         request(DeleteTopicsRequest {
-            topics: vec![TopicKey::Name("u".into()), TopicKey::Id(TOPIC_ID)], requester: Requester::Administrator}),
+            topics: vec![TopicKey::Name("u".into()), TopicKey::Id(TOPIC_ID)],
+            requester: Requester::Administrator,
+        }),
     ]
 }
 
@@ -266,7 +274,9 @@ fn credentials_and_quotas() -> Vec<Step> {
                 entity,
                 quotas: vec![("producer_byte_rate".to_owned(), Some(1024.0))],
             }],
-            validate_only: false, requester: Requester::Administrator}),
+            validate_only: false,
+            requester: Requester::Administrator,
+        }),
     ]
 }
 
@@ -281,7 +291,10 @@ fn tokens() -> Vec<Step> {
         max_ms: 5,
     };
     vec![
-        request(CreateTokenRequest { token, requester: Requester::Administrator}),
+        request(CreateTokenRequest {
+            token,
+            requester: Requester::Administrator,
+        }),
         request(SetTokenExpiryRequest {
             token_id: "1".into(),
             principal: "User:bob".into(),
