@@ -108,7 +108,7 @@ impl Survey {
         self.spare_bytes.saturating_sub(needed_bytes)
     }
 
-    fn evictable_bytes(&self) -> u64 {
+    pub(super) fn evictable_bytes(&self) -> u64 {
         self.sum(|usage| usage.evictable.iter().map(|segment| segment.bytes).sum())
     }
 

@@ -7,6 +7,9 @@
 //!
 //! - The tiered partitions take less space than at any time since the disk became full.
 //! - Another [`PROGRESS_BYTES_MIN`] have been uploaded or evicted.
+//!
+//! After a stall, appends are rejected until the disk has space again. The broker would otherwise
+//! alternate between degraded and healthy, and move its partitions each time.
 
 use std::time::Duration;
 
@@ -56,10 +59,14 @@ impl StallDetector {
         let has_progress =
             freeable_bytes < self.freeable_bytes_min || self.work_bytes >= PROGRESS_BYTES_MIN;
 
-        // A disk that has just become full gets a whole period, unless the bucket is known to fail.
+        // A disk that has just become full gets a whole period, unless it needs an upload and the
+        // bucket is known to fail.
         let has_become_full = is_out_of_space && !self.was_out_of_space;
-        let can_begin = freeable_bytes > 0 && !survey.is_bucket_failing;
-        if has_progress || (can_begin && (has_become_full || is_starting)) {
+        let can_begin =
+            survey.evictable_bytes() > 0 || (freeable_bytes > 0 && !survey.is_bucket_failing);
+        let is_working = has_progress || (can_begin && (has_become_full || is_starting));
+        let has_stalled = self.was_out_of_space && !self.is_waiting(now);
+        if is_working && !has_stalled {
             let period = if freeable_bytes > 0 {
                 STALL_MAX
             } else {
@@ -77,6 +84,10 @@ impl StallDetector {
         self.uploaded_bytes = survey.uploaded_bytes;
 
         // While there is space, the next round decides. It starts as soon as the disk is full.
-        !is_out_of_space || self.deadline.is_some_and(|deadline| now < deadline)
+        !is_out_of_space || self.is_waiting(now)
+    }
+
+    fn is_waiting(&self, now: Instant) -> bool {
+        self.deadline.is_some_and(|deadline| now < deadline)
     }
 }
