@@ -302,7 +302,8 @@ fn check_lag(group: &str, bounds: Thresholds, target: &Target) -> anyhow::Result
     let skipped: i64 = lags.values().map(|lag| lag.skipped()).sum();
     if skipped > 0 {
         let message = format!(
-            "it skips {}, deleted before it got there: see `tailwater groups lag`",
+            "the group skips {}, which expired or got deleted before it consumed them; see \
+             `tailwater groups lag`",
             counted(skipped, "record")
         );
         findings.push(Finding::new(WARNING, message));

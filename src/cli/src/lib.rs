@@ -352,8 +352,8 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
     }
     if error.is::<links::SourceUnreachable>() {
         return Some(
-            "check --from; for TLS or SASL, pass --from-config FILE, because only the brokers \
-             read the link's --secret",
+            "check --from, and that the source is running; for TLS or SASL, pass --from-config \
+             FILE, because only the brokers read the link's --secret",
         );
     }
 
@@ -426,7 +426,8 @@ fn error_code_hint(error: &Error) -> Option<&'static str> {
                  controller or a replica is missing"
         }
         Some(SASL_AUTHENTICATION_FAILED) => {
-            "check the credentials; the broker's log has the reason"
+            "check the credentials, and on Amazon MSK the IAM policy; the broker's log has the \
+             reason"
         }
         Some(ILLEGAL_SASL_STATE) => {
             "set security.protocol=PLAINTEXT (SSL with TLS), or select a SASL listener with -b \

@@ -185,6 +185,7 @@ impl BrokerLifecycle {
         let mut progress = MetadataProgress::new(now());
         let mut next_warning = now();
         let mut is_stuck = false;
+        let mut was_degraded = false;
         loop {
             let began = now();
             let phase = self.phase.get();
@@ -198,6 +199,10 @@ impl BrokerLifecycle {
             // The health check returns only while every shard makes progress, so a stalled shard
             // gets the broker fenced.
             let health = self.broker.check_health(is_informed).await;
+            if health.is_degraded && !was_degraded {
+                tracing::warn!("the disk is full or stalled; leaderships move to other brokers");
+            }
+            was_degraded = health.is_degraded;
 
             // The broker is stuck if it is behind the controller and applies nothing, or if the
             // controller responds to heartbeats without ever contacting this node through Raft.

@@ -50,8 +50,8 @@ pub enum MetadataError {
     /// The request would modify a mirror topic, which is a read-only mirror of a topic in another
     /// cluster.
     #[error(
-        "Topic {topic} is a mirror of the cluster at {of}: write there, or make it writable with \
-         `tailwater links switchover`."
+        "Topic {topic} is a mirror of a topic in the cluster at {of}: write to that topic, or make \
+         the mirror writable with `tailwater links switchover`."
     )]
     Mirrored {
         /// The topic's name.

@@ -323,7 +323,8 @@ impl Restore {
 
     fn print_next_steps(&self, data_dir: &Path, replicas: u16, is_encrypted: bool) {
         notice!(
-            "start the broker with its other settings and keys: {}",
+            "a broker that waits for this restore now starts by itself; otherwise start it with its \
+             other settings and keys: {}",
             self.serve_command(data_dir, is_encrypted)
         );
         if self.topic.is_some() {
@@ -336,13 +337,14 @@ impl Restore {
         // Say how the topics get their replicas back.
         if self.cluster && replicas == 1 {
             notice!(
-                "start the other voters with empty data directories; the topics had one replica, \
-                 so then run `tailwater cluster rebalance --replication-factor 3`"
+                "start the other voters with empty data directories, unless they already wait; the \
+                 topics had one replica, so then run `tailwater cluster rebalance \
+                 --replication-factor 3`"
             );
         } else if self.cluster {
             notice!(
-                "start the other voters with empty data directories; the topics need {replicas} \
-                 voters to get all their replicas back"
+                "start the other voters with empty data directories, unless they already wait; the \
+                 topics need {replicas} voters to get all their replicas back"
             );
         } else if replicas != 1 {
             notice!(

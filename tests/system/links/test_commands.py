@@ -22,7 +22,7 @@ def test_dry_run_lists_topics_and_conflicts(east, west):
     mirror(west, west, "--dry-run", status=1, says="same cluster")
     mirror(west, east, "--dry-run", topics="order*", says="no topic matches")
     mirror(west, east, "--dry-run", "--acls", status=1, says="omit --acls")
-    links(west, "create", "--from", "127.0.0.1:1", "--topics", "orders", "--dry-run", status=3, says="check --from;")
+    links(west, "create", "--from", "127.0.0.1:1", "--topics", "orders", "--dry-run", status=3, says="check --from,")
     assert west.cli.rows("links", "list") == []
     mirror(west, east)
     links(west, "alter", "--acls", "--dry-run", says="does not enforce")

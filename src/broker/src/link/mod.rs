@@ -44,7 +44,7 @@ use tailwater_storage::TopicPartition;
 pub(crate) use self::action::action_of;
 use self::changes::ChangeQueue;
 pub use self::partition::{LogEnd, MirrorPartition};
-pub use self::query::{LinkQuery, SyncRequest};
+pub use self::query::{LinkQuery, NO_LEADER_REPORT, SyncRequest};
 pub use self::status::{LinkReport, PartitionReport};
 use crate::{Broker, PeerCallError};
 

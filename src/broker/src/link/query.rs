@@ -28,6 +28,10 @@ use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
 use crate::{Broker, BrokerError};
 
+/// The end of a mirror's problem while a partition has no leader here, as just after its creation
+/// and during an election.
+pub const NO_LEADER_REPORT: &str = "no local leader has reported";
+
 /// The longest wait for a node to apply the metadata that the sender of a query has.
 const METADATA_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The longest wait for a node's report.
@@ -88,7 +92,7 @@ impl Broker {
         {
             if let Some(index) = topic.partitions.iter().position(Option::is_none) {
                 topic.problem.get_or_insert_with(|| {
-                    format!("partition {index}: no local leader has reported")
+                    format!("partition {index}: {NO_LEADER_REPORT}")
                 });
             }
         }

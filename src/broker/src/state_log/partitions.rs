@@ -194,7 +194,8 @@ fn move_reason(old: &PartitionState, new: &PartitionState) -> &'static str {
     if old.displaced_from == Some(new.leader) {
         "diskless partition returns to its broker"
     } else if new.displaced_from.is_some() {
-        "diskless partition's broker is stopping or unavailable"
+        "diskless partition's broker is stopping or fenced, has a full or stalled disk, or cannot \
+         reach the bucket"
     } else {
         "reassignment"
     }

@@ -192,7 +192,7 @@ impl TopicSelection {
             for name in pattern.names() {
                 ensure!(
                     status.topic(name).is_some(),
-                    "link {link} has no topic {name}"
+                    "link {link} has no topic {name}; use its name in this cluster, with any prefix"
                 );
             }
         }

@@ -329,6 +329,9 @@ fn log_broker_changes(records: &[MetadataRecord], reason: Option<&str>) {
                 let state = match (broker.is_fenced, broker.is_shutting_down) {
                     (true, _) => "fenced",
                     (false, true) => "shutting down",
+                    (false, false) if broker.is_unfit_bucket_reader => {
+                        "active, but its disk is full or stalled, or it cannot reach the bucket"
+                    }
                     (false, false) => "active",
                 };
                 match reason {

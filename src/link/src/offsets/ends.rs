@@ -15,6 +15,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use tailwater_broker::link::NO_LEADER_REPORT;
 use tailwater_client::{Client, OffsetLookup, OffsetQuery, Topic};
 use tailwater_client_shards::OnShard;
 use tailwater_metadata::link::{LinkConfig, LinkStatus, TopicState, TopicStatus, has_failed_over};
@@ -214,7 +215,11 @@ impl TopicEnds {
             // The offsets of a held mirror, or of another topic, do not mean the same records.
             _ => Err(Reason::NotMirrored),
         };
-        checked.map_err(|reason| mirror.problem.clone().map_or(reason, Reason::Stopped))
+
+        // A mirror that only waits for a leader has not stopped, so a switchover waits for it too.
+        let problem = mirror.problem.clone();
+        let problem = problem.filter(|problem| !problem.ends_with(NO_LEADER_REPORT));
+        checked.map_err(|reason| problem.map_or(reason, Reason::Stopped))
     }
 
     fn check_partitions(&self, mirror: &TopicStatus) -> Result<(), Reason> {

@@ -185,7 +185,7 @@ impl RestoreWait<'_> {
 
     fn warn(&self) {
         for (voter, reason) in self.voters.borrow().iter() {
-            tracing::warn!(voter, reason, "found no cluster to join at a voter");
+            tracing::warn!(voter, reason, "voter is unreachable or has no data");
         }
 
         let reason = self.advice(&self.restore_command());
