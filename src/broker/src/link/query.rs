@@ -91,9 +91,9 @@ impl Broker {
             .filter(|topic| topic.state != TopicState::Promoted)
         {
             if let Some(index) = topic.partitions.iter().position(Option::is_none) {
-                topic.problem.get_or_insert_with(|| {
-                    format!("partition {index}: {NO_LEADER_REPORT}")
-                });
+                topic
+                    .problem
+                    .get_or_insert_with(|| format!("partition {index}: {NO_LEADER_REPORT}"));
             }
         }
         Ok(status)

@@ -198,6 +198,7 @@ fn snapshot_of_a_lost_log_is_kept_for_a_sweep_interval() {
     let mut tiered = with_table(Tiered::cluster(), &[A]);
     put(&mut tiered, "b", Some("2"));
     wait_for_snapshot(&mut tiered, TABLE);
+    assert_eq!(counts(&mut tiered, A), [0, 2]);
     tiered.allow_data_loss(TABLE);
     tiered.wipe(A);
     tiered.restart(A);

@@ -129,6 +129,9 @@ fn waiting_fetch_gets_a_new_record_with_one_get_and_no_listing() {
 fn stored_batch_is_invisible_until_its_mark() {
     let (mut tiered, _stores) = cluster_in_racks();
 
+    // Let the first mark reach the reader.
+    tiered.run_for(ms(500));
+
     // Without the controller, the leader stores the batch but cannot commit it.
     tiered.pause(1);
     let objects = journal_objects(&tiered).len();
