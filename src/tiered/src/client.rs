@@ -201,6 +201,14 @@ impl Client {
 
         loop {
             if let Ok(Some(response)) = timeout(hedge_delay, in_flight.next()).await {
+                // A duplicate that is throttled or loses its connection says nothing about the
+                // others.
+                let is_unavailable = response
+                    .as_ref()
+                    .is_err_and(|error| error.kind == ObjectErrorKind::Unavailable);
+                if is_unavailable && !in_flight.is_empty() {
+                    continue;
+                }
                 return response;
             }
             if in_flight.len() <= HEDGES_MAX && self.latency.borrow_mut().take_hedge() {

@@ -45,6 +45,36 @@ def test_failover_does_not_skip_inputs_whose_outputs_are_missing(east, west):
     assert committed(west, "copier") == 1
 
 
+def test_open_transaction_holds_back_only_progress_and_freezes_nothing(east, west):
+    east.cli.run("produce", "orders", "input", "-n", 99)
+    east.topic(name="orders-out")
+    commit(east, "rewound", 100)
+    mirror(west, east)
+    west.wait("the first offset is copied", lambda: committed(west, "rewound") == 100)
+
+    producer = east.producer({"transactional.id": "open", "transaction.timeout.ms": 600_000})
+    producer.init_transactions(TIMEOUT_S)
+    producer.begin_transaction()
+    producer.produce("orders-out", "output")
+    assert producer.flush(TIMEOUT_S) == 0
+    commit(east, "new", 30)
+    commit(east, "rewound", 10)
+    west.wait(
+        "the lower bounds are copied", lambda: [committed(west, group) for group in ("new", "rewound")] == [0, 10]
+    )
+
+    # A switchover of the other topic gives up before it makes the source read-only.
+    waits = "catching up.*orders-out has an open transaction"
+    west.wait(
+        "the offsets wait",
+        lambda: b"wait for orders-out" in west.cli.start("links", "status", "standby").communicate()[1],
+    )
+    links(west, "switchover", "--topics", "orders", "--timeout", "5s", status=3, says=waits)
+
+    producer.commit_transaction(TIMEOUT_S)
+    west.wait("the progress is copied", lambda: committed(west, "new") == 30)
+
+
 def test_switchover_moves_offsets_and_names_the_groups_that_still_consume(east, west):
     commit(east, "idle", 1)
     mirror(west, east)

@@ -270,6 +270,7 @@ impl Broker {
             status: PartitionStatus {
                 leader_epoch: partition.leader_epoch(),
                 end: partition.high_watermark().0,
+                start: partition.log_start(),
                 stable_end: partition.last_stable_offset().0,
                 is_settled,
                 ..PartitionStatus::default()

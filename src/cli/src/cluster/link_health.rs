@@ -4,7 +4,7 @@
 //! | Severity | Finding |
 //! |---|---|
 //! | CRITICAL | A topic accepts no writes on either side, or is frozen here: producers are failing |
-//! | WARNING | A link or a mirror does not copy, or a promoted topic and its source differ |
+//! | WARNING | A link does not copy records or offsets, or a promoted topic and its source differ |
 //! | UNKNOWN | A link's status could not be read |
 //!
 //! A paused link is an operator's choice, so it is only mentioned.
@@ -17,6 +17,10 @@ use tailwater_terminal::counted;
 
 use crate::check::{CRITICAL, Finding, OK, UNKNOWN, WARNING};
 use crate::deadline::Deadline;
+
+/// The age from which waiting group offsets are a warning. No transaction stays open for longer
+/// under Kafka's default `transaction.max.timeout.ms`.
+const GROUP_OFFSETS_AGE_MAX_MS: u64 = 15 * 60_000;
 
 /// Returns the findings about all links, by `deadline`. The links are read concurrently, so a link
 /// that does not respond hides no other.
@@ -104,6 +108,16 @@ fn findings_of(status: &LinkStatus) -> Vec<Finding> {
     } else if let Some(problem) = status.first_problem() {
         let text = format!("link {link} is failing ({problem})");
         findings.push(finding(WARNING, &text));
+    } else if let Some(age_ms) = status.groups_age_ms
+        && status.are_groups_waiting
+        && age_ms > GROUP_OFFSETS_AGE_MAX_MS
+    {
+        let text = format!(
+            "link {link} has group offsets that are {} minutes old, because newer ones wait for a \
+             mirror; see `tailwater links status {link}`",
+            age_ms / 60_000
+        );
+        findings.push(finding(WARNING, &text));
     }
     findings
 }
@@ -139,6 +153,16 @@ mod tests {
             status.paused = true;
             status.topics[0].problem = Some("the link is paused".to_owned());
             assert_eq!(worst_code(&findings_of(&status)), code, "{state:?}");
+        }
+    }
+
+    #[test]
+    fn group_offsets_that_wait_for_long_are_a_warning() {
+        let mut status = link_with(TopicState::Following, None);
+        status.are_groups_waiting = true;
+        for (age_ms, code) in [(60_000, OK), (3_600_000, WARNING)] {
+            status.groups_age_ms = Some(age_ms);
+            assert_eq!(worst_code(&findings_of(&status)), code);
         }
     }
 

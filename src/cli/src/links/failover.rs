@@ -178,7 +178,8 @@ fn report_group_offsets(status: &LinkStatus) {
     }
     match status.groups_age_ms {
         Some(age_ms) => notice!(
-            "group offsets: as of {} s ago; groups repeat their work since then, and skip none",
+            "group offsets: as of {} s ago; groups repeat their work since then, and a group that \
+             has no offsets here starts at its auto.offset.reset",
             age_ms.div_ceil(1000).max(1)
         ),
         None => notice!(

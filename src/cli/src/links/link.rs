@@ -68,6 +68,8 @@ pub(super) enum NotReady {
     BeforeEnd,
     #[error("has an open transaction, unreplicated records or no leader")]
     Unsettled,
+    #[error("has an open transaction, for which the group offsets wait")]
+    BlocksOffsets,
 }
 
 pub(super) fn link_names(client: &mut BlockingClient) -> anyhow::Result<Vec<String>> {

@@ -280,7 +280,8 @@ impl<'a> Reversal<'a> {
 
         // Group offsets wait for every mirror that is being copied, also for one that stays behind.
         // Let those catch up too, so that they do not keep the source read-only.
-        let mut awaited = BTreeSet::from_iter(mirrors.iter().cloned());
+        let switching = BTreeSet::from_iter(mirrors.iter().cloned());
+        let mut awaited = switching.clone();
         let mut status = self.destination.status()?;
         if status.are_groups_waiting {
             status.topics.retain(|topic| topic.problem.is_none());
@@ -292,7 +293,16 @@ impl<'a> Reversal<'a> {
             &Vec::from_iter(awaited),
             FOLLOWING,
             deadline,
-            require_small_lag,
+            |mirror| {
+                require_small_lag(mirror)?;
+                // The freeze ends the transactions only of the topics that are switched over.
+                match status.topic(&mirror.topic) {
+                    Some(earlier) if !switching.contains(&mirror.topic) => {
+                        require_ended_transactions(mirror, earlier)
+                    }
+                    _ => Ok(()),
+                }
+            },
         )?;
         Ok(())
     }
@@ -421,6 +431,18 @@ fn require_small_lag(mirror: &TopicStatus) -> Result<(), NotReady> {
         (Some(offsets), _) => Err(NotReady::Behind { offsets }),
         (None, _) => Err(NotReady::NotCopied),
     }
+}
+
+/// Checks that the transactions which were open in the `earlier` status of a mirror have ended.
+fn require_ended_transactions(mirror: &TopicStatus, earlier: &TopicStatus) -> Result<(), NotReady> {
+    for (current, earlier) in mirror.partitions.iter().zip(&earlier.partitions) {
+        if let (Some(current), Some(earlier)) = (current, earlier)
+            && current.stable_end < earlier.end
+        {
+            return Err(NotReady::BlocksOffsets);
+        }
+    }
+    Ok(())
 }
 
 fn promoted_topic(status: &TopicStatus, prefixes: &TopicPrefixes) -> PromotedTopic {

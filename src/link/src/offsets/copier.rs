@@ -7,6 +7,8 @@
 //! - A *promotion* ends the mirroring of a topic and makes it writable. The topic's offsets keep
 //!   moving forward, up to where mirroring ended, until this process exits. A group may be the last
 //!   client to leave the source.
+//! - While offsets wait for the mirrors, only [lower bounds](Copier::copy_lower_bounds) are
+//!   committed.
 //! - A share group's start offsets are treated as its committed offsets.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,6 +71,25 @@ impl SourceOffset {
         let was_rewound = before.map_or(!had_members, |before| self.at_source < before.at_source);
         is_ahead || (was_rewound && local != Some(self.clamped))
     }
+}
+
+/// Returns the offset to commit while the source's offset `at_source` waits for the mirrors, if any.
+/// `before` is the offset that was last copied, `local` the local group's, and `start` the mirror's
+/// log start offset.
+fn lower_bound(
+    at_source: i64,
+    before: Option<SourceOffset>,
+    local: Option<i64>,
+    start: i64,
+) -> Option<i64> {
+    if let Some(before) = before {
+        let was_rewound = at_source < before.at_source && local > Some(at_source);
+        return was_rewound.then_some(at_source);
+    }
+
+    // The outputs of any earlier record may be missing, so a new group begins with the first.
+    let first = start.min(at_source);
+    (local < Some(first)).then_some(first)
 }
 
 /// What copying changes for one group.
@@ -169,6 +190,95 @@ impl Copier {
             }
         }
         outcome
+    }
+
+    /// Commits what a snapshot that still waits for the mirrors allows without skipping work. A
+    /// failover would otherwise undo a rewind, and leave a new group to its `auto.offset.reset`.
+    /// Failures are left to the next round.
+    pub(super) async fn copy_lower_bounds(&mut self, snapshot: &Snapshot, status: &LinkStatus) {
+        let mut starts = BTreeMap::new();
+        let following = status.topics.iter();
+        for topic in following.filter(|topic| topic.state == TopicState::Following) {
+            for (index, partition) in (0..).zip(&topic.partitions) {
+                let id = TopicIdPartition::new(topic.topic_id, index);
+                starts.extend(partition.map(|partition| (id, partition.start)));
+            }
+        }
+
+        // Select the groups with an offset that has never been copied, or that has moved back.
+        let mut candidates = Vec::new();
+        let mut work = YieldBudget::default();
+        for (group, commits) in &snapshot.groups {
+            work.spend(1 + commits.len()).await;
+            let may_be_due = commits.iter().any(|(partition, commit)| {
+                let before = self.seen_before(group, partition);
+                before.is_none_or(|before| commit.offset < before.at_source)
+            });
+            candidates.extend(may_be_due.then_some(group));
+        }
+
+        for groups in candidates.chunks(GROUPS_PER_STEP) {
+            let local_offsets = local::fetch_offsets(&self.broker, groups).await;
+            let mut commits = Vec::new();
+            for (&group, local) in groups.iter().zip(local_offsets) {
+                let Ok(local) = local else { continue };
+                let at_source = &snapshot.groups[group];
+                work.spend(1 + at_source.len()).await;
+                let due = self.plan_lower_bounds(group, at_source, &local, &starts);
+                commits.extend((!due.is_empty()).then_some((group, due)));
+            }
+
+            // Remember the rewinds, so that the group's next progress waits for the mirrors again.
+            let results = local::commit(&self.broker, &commits).await;
+            for ((group, due), result) in commits.iter().zip(results) {
+                if result.is_ok() {
+                    self.remember_rewinds(group, due);
+                }
+            }
+        }
+    }
+
+    /// Returns the lower bounds that are due for a group. `starts` has the log start offsets.
+    fn plan_lower_bounds(
+        &self,
+        group: &Group,
+        at_source: &GroupCommits,
+        local: &LocalOffsets,
+        starts: &BTreeMap<TopicIdPartition, i64>,
+    ) -> Vec<OffsetToCommit> {
+        let mut due = Vec::new();
+        for (partition, commit) in at_source {
+            let Some(&start) = starts.get(partition) else {
+                continue;
+            };
+            let before = self.seen_before(group, partition);
+            let committed = local.get(partition).copied();
+            if let Some(offset) = lower_bound(commit.offset, before, committed, start) {
+                due.push(OffsetToCommit {
+                    topic: TopicRef::Id(partition.topic_id),
+                    partition: partition.index,
+                    offset,
+                    leader_epoch: -1,
+                    metadata: None,
+                });
+            }
+        }
+        due
+    }
+
+    /// Lowers the offsets that count as copied to those in `committed`.
+    fn remember_rewinds(&mut self, group: &Group, committed: &[OffsetToCommit]) {
+        let Some(seen) = self.seen.get_mut(&group.name) else {
+            return;
+        };
+        for commit in committed {
+            if let TopicRef::Id(id) = commit.topic
+                && let Some(seen) = seen.get_mut(&TopicIdPartition::new(id, commit.partition))
+            {
+                seen.at_source = commit.offset;
+                seen.clamped = commit.offset;
+            }
+        }
     }
 
     /// Copies the source's commits to each of `groups`, wherever [`SourceOffset::should_commit`]
@@ -389,6 +499,15 @@ mod tests {
         assert!(!at(5).should_commit(None, Some(9), FOLLOWS, true));
         assert!(!at(6).should_commit(Some(at(5)), Some(9), FOLLOWS, true));
         assert!(at(2).should_commit(Some(at(5)), Some(5), FOLLOWS, true));
+    }
+
+    #[test]
+    fn waiting_offset_only_rewinds_a_group_or_starts_it_at_the_first_record() {
+        assert_eq!(lower_bound(30, None, None, 5), Some(5));
+        assert_eq!(lower_bound(30, None, Some(5), 7), Some(7));
+        assert_eq!(lower_bound(30, None, Some(20), 5), None);
+        assert_eq!(lower_bound(0, Some(at(9)), Some(9), 0), Some(0));
+        assert_eq!(lower_bound(30, Some(at(9)), Some(9), 0), None);
     }
 
     #[test]

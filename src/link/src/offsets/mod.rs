@@ -266,13 +266,17 @@ impl Offsets {
             let makes_way = !round.is_requested && link.offset_rounds.is_requested();
             if awaited.is_stopped() || makes_way || now() >= deadline {
                 let error = LinkError::OffsetsWait(awaited.to_string());
+                Box::pin(self.copier.copy_lower_bounds(&snapshot, &status)).await;
                 break if must_switch { Err(error) } else { Ok(()) };
             }
             sleep(backoff.next_delay()).await;
         };
 
         let earlier = self.pending.take();
-        let earlier = earlier.filter(|earlier| earlier.ends.lead_to(&snapshot.ends));
+        let mut earlier = earlier.filter(|earlier| earlier.ends.lead_to(&snapshot.ends));
+        if let Some(earlier) = &mut earlier {
+            earlier.follow_rewinds(&snapshot);
+        }
         self.pending = Some(earlier.unwrap_or(snapshot));
         outcome
     }

@@ -110,4 +110,21 @@ impl Snapshot {
         }
         Ok(snapshot)
     }
+
+    /// Lowers each offset to that in the `later` snapshot, so that copying this one does not undo a
+    /// rewind.
+    pub(super) fn follow_rewinds(&mut self, later: &Self) {
+        for (group, commits) in &mut self.groups {
+            let Some(later_commits) = later.groups.get(group) else {
+                continue;
+            };
+            for (partition, commit) in commits {
+                if let Some(later) = later_commits.get(partition)
+                    && later.offset < commit.offset
+                {
+                    *commit = later.clone();
+                }
+            }
+        }
+    }
 }

@@ -109,6 +109,8 @@ pub struct TopicStatus {
 pub struct PartitionStatus {
     /// The local leader epoch.
     pub leader_epoch: i32,
+    /// The local log start offset.
+    pub start: i64,
     /// The local high watermark.
     pub end: i64,
     /// The local last stable offset.

@@ -3,7 +3,8 @@
 //!
 //! Only the leader can tell that a position is invalid, so every doubt sends the consumer back
 //! there. That is done with a redirect and not with an error, because some clients keep asking the
-//! same broker after an error.
+//! same broker after an error. For that reason a former leader redirects too: librdkafka can return
+//! to it, and expects it to be a follower.
 
 use std::rc::Rc;
 
@@ -12,6 +13,14 @@ use tailwater_partition::{FetchStart, Isolation, PartitionError, PartitionOffset
 use super::local::{ReadOutcome, ReadPart, Readable, Validated};
 use crate::BrokerError;
 use crate::broker::BrokerShard;
+
+/// Returns the result that sends a consumer to `leader`.
+pub(super) fn redirect_to(leader: i32) -> Validated {
+    Validated::Done(ReadOutcome {
+        preferred_read_replica: Some(leader),
+        ..ReadOutcome::empty(PartitionOffsets::UNKNOWN)
+    })
+}
 
 /// Registers the read's watch, if it has one, and checks its position. Returns the range to read,
 /// or the final result if there is nothing to read.
@@ -25,21 +34,15 @@ pub(super) fn watch_and_validate(
     in_session: bool,
 ) -> Validated {
     let nothing_yet = || ReadOutcome::empty(PartitionOffsets::UNKNOWN);
-    let back_to_leader = || {
-        Validated::Done(ReadOutcome {
-            preferred_read_replica: Some(leader),
-            ..nothing_yet()
-        })
-    };
 
     let tp = part.tp;
     let offset = part.position.offset;
     let mark = broker.image().journal_mark(tp.topic, tp.partition);
     if !(0..=mark.end_offset).contains(&offset) {
-        return back_to_leader();
+        return redirect_to(leader);
     }
     let Some(replica) = broker.bucket_replica_for_fetch(tp) else {
-        return back_to_leader();
+        return redirect_to(leader);
     };
     let partition = &replica.partition;
 
@@ -48,7 +51,7 @@ pub(super) fn watch_and_validate(
     if let Some(marker) = part.watch.clone() {
         partition.watch(watch_set, marker, in_session);
     } else if in_session && !partition.is_watched_by(watch_set) {
-        return back_to_leader();
+        return redirect_to(leader);
     }
 
     if let Some(detail) = replica.load_error() {
@@ -74,7 +77,7 @@ pub(super) fn watch_and_validate(
             ..ReadOutcome::empty(partition.offsets())
         }),
         Ok(FetchStart::Diverging(_)) | Err(PartitionError::OffsetOutOfRange { .. }) => {
-            back_to_leader()
+            redirect_to(leader)
         }
         Err(error) => Validated::Done(super::local::rejection(error, &part.reader)),
     }

@@ -575,7 +575,10 @@ fn watch_and_validate(
     watch_set: u64,
     in_session: bool,
 ) -> Validated {
-    if let Reader::BucketConsumer { leader } = part.reader {
+    if let Reader::BucketConsumer { leader, is_in_rack } = part.reader {
+        if !is_in_rack {
+            return bucket_consumer::redirect_to(leader);
+        }
         return bucket_consumer::watch_and_validate(
             broker, &part, leader, isolation, watch_set, in_session,
         );

@@ -23,11 +23,12 @@ pub(crate) enum Reader {
         /// The brokers to which the leader should redirect the consumer if it can.
         candidates: BrokerIds,
     },
-    /// A consumer of a diskless partition, which this broker serves from the bucket because it is in
-    /// the consumer's rack.
+    /// A consumer with a rack, of a diskless partition that another broker leads. This broker either
+    /// serves it from the bucket, or redirects it to the leader.
     BucketConsumer {
-        /// The broker to which the consumer returns if it cannot be served here.
         leader: i32,
+        /// Whether this broker is in the consumer's rack.
+        is_in_rack: bool,
     },
     /// A follower.
     Follower {
@@ -76,11 +77,10 @@ impl Reader {
                     candidates: readers.filter(|id| is_in_rack(image, *id, rack)).collect(),
                 });
             }
-            if is_in_rack(image, local_id, rack) {
-                return Ok(Self::BucketConsumer {
-                    leader: state.leader,
-                });
-            }
+            return Ok(Self::BucketConsumer {
+                leader: state.leader,
+                is_in_rack: is_in_rack(image, local_id, rack),
+            });
         }
 
         // Otherwise only the leader serves reads, with two exceptions. Any replica may serve a

@@ -169,6 +169,10 @@ fn reader_can_take_the_partition_over_and_hand_it_on() {
         tiered.wait_for_leader(TOPIC, 0, &[former]);
         tiered.write();
         assert_eq!(read_all(&mut tiered, leader), [B]);
+
+        // A consumer that still asks the first leader is redirected, because it may never refresh
+        // its metadata.
+        assert_eq!(fetch(&mut tiered, A, 0).unwrap().redirect, Some(leader));
     }
     tiered.check_log();
 }
