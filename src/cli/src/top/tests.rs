@@ -228,6 +228,7 @@ fn untrusted_names_and_errors_are_escaped() {
         json!(7654),
         Value::Null,
         json!([hostile]),
+        json!(0),
     ];
     app.handle_update(Update::Rows(View::Group, Ok(complete(vec![row]))), NOW);
     app.handle_update(
