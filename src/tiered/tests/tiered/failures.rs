@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use tailwater_shards::object_store::{
     ObjectErrorKind, ObjectFuture, ObjectPage, ObjectStore, PutMode,
 };
 use tailwater_shards::sim::{ObjectFaults, SimObjectStore};
-use tailwater_shards::{Counter, now};
+use tailwater_shards::{Counter, now, sleep};
 use tailwater_tiered::{RemoteConfig, RemoteError};
 
 use crate::harness::*;
@@ -74,25 +74,43 @@ fn slow_requests_are_counted_and_time_out() {
     });
 }
 
+/// Awaits `request`, whose first attempt never gets a response.
+async fn with_lost_response<T>(store: &SimObjectStore, request: impl Future<Output = T>) -> T {
+    store.set_faults(ObjectFaults {
+        unanswered_per_1000: 1000,
+        ..ObjectFaults::default()
+    });
+    let heal = async {
+        sleep(Duration::from_millis(10)).await;
+        store.heal();
+    };
+    join(request, heal).await.0
+}
+
 #[test]
-fn unanswered_requests_of_every_kind_are_hedged() {
-    run_both(async |store, config| {
-        let bucket = open(config);
-        store.set_faults(ObjectFaults {
-            unanswered_per_1000: 30,
-            ..ObjectFaults::default()
-        });
+fn unanswered_request_of_every_kind_is_hedged() {
+    run(async |store| {
+        let bucket = open(config(&store));
+        let put = |name| bucket.put_cluster_object(name, "contents".into(), PutMode::Create);
 
+        // Let the client observe the latency of each kind.
+        put("a/1").await.unwrap();
+        bucket.get_cluster_object("a/1").await.unwrap();
+        bucket.list_cluster_objects("a").await.unwrap();
+        bucket.delete_cluster_object("a/1").await.unwrap();
+
+        // The hedge of the put finds the original's object, which is no conflict.
         let started = now();
-        let mut writer = filled(&bucket, 30).await;
-        writer.commit(start_at(4)).await.unwrap();
-        assert_clean(&bucket).await;
+        with_lost_response(&store, put("a/2")).await.unwrap();
+        let found = with_lost_response(&store, bucket.get_cluster_object("a/2")).await;
+        assert_eq!(found, Ok(Some("contents".into())));
+        let listed = with_lost_response(&store, bucket.list_cluster_objects("a")).await;
+        assert_eq!(listed.unwrap(), ["2"]);
+        let deleted = with_lost_response(&store, bucket.delete_cluster_object("a/2")).await;
+        deleted.unwrap();
 
-        // No request has had to wait for a timeout.
-        let hedges = counter(Counter::RemoteHedgedRequests);
-        assert!(hedges > 10, "{hedges}");
-        assert_eq!(counter(Counter::RemoteErrorsUnavailable), 0);
-        assert!(started.elapsed() < Duration::from_secs(20));
+        assert_eq!(counter(Counter::RemoteHedgedRequests), 4);
+        assert!(started.elapsed() < Duration::from_millis(500));
     });
 }
 

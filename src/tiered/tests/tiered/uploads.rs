@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use tailwater_record::batches;
-use tailwater_shards::{now, random_u64, timeout};
+use tailwater_shards::{Counter, now, random_u64, timeout};
 use tailwater_storage::AbortedTransaction;
 use tailwater_tiered::{CHUNK_BYTES, RemoteConfig, RemoteError};
 
@@ -142,7 +142,10 @@ fn puts_overlap_up_to_the_limits_of_upload_and_shard() {
             timeout(Duration::from_millis(500), &mut all)
                 .await
                 .unwrap_err();
-            assert_eq!(store.requests().puts - before, expected_puts);
+
+            // The sudden latency causes hedges, which share the memory of their puts.
+            let hedges = counter(Counter::RemoteHedgedRequests);
+            assert_eq!(store.requests().puts - before - hedges, expected_puts);
             all.await.unwrap();
         });
     }
