@@ -247,7 +247,7 @@ fn mirror_topic_is_read_only_even_when_not_copying() {
             rejection
                 .unwrap_err()
                 .to_string()
-                .contains("a mirror of the cluster at 127.0.0.1:7000")
+                .contains("a mirror of a topic in the cluster at 127.0.0.1:7000")
         );
     }
     lab.promote().unwrap();
