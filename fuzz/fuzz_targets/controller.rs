@@ -15,7 +15,9 @@ use tailwater_fuzz::{controller_samples, seeds};
 
 const STEPS_MAX: usize = 24;
 
-static FORMED: LazyLock<Cluster> = LazyLock::new(Cluster::formed);
+thread_local! {
+    static FORMED: Cluster = Cluster::formed();
+}
 
 static SAMPLES: LazyLock<Vec<Value>> = LazyLock::new(|| {
     let steps = controller_samples::histories().concat();
@@ -35,14 +37,14 @@ static CONFIG_KEYS: LazyLock<Vec<String>> = LazyLock::new(|| {
 });
 
 fuzz_target!(init: {
-    LazyLock::force(&FORMED);
+    FORMED.with(|_initialized| ());
     seeds::offer(|| {
         let histories = controller_samples::histories();
         histories.iter().map(|steps| encode(steps).to_vec()).collect()
     });
 }, |input: &[u8]| {
     if let Some(steps) = decode::<Vec<Step>>(input) {
-        FORMED.clone().run(steps.into_iter().take(STEPS_MAX));
+        FORMED.with(Cluster::clone).run(steps.into_iter().take(STEPS_MAX));
     }
 });
 

@@ -14,13 +14,15 @@ use tailwater_metadata::{MetadataRecord, MetadataState};
 /// The peak memory allowed for decoding and applying an input.
 const BYTES_MAX: usize = 8 << 20;
 
-static FORMED: LazyLock<Cluster> = LazyLock::new(Cluster::formed);
+thread_local! {
+    static FORMED: Cluster = Cluster::formed();
+}
 static HISTORIES: LazyLock<Vec<Vec<Step>>> = LazyLock::new(controller_samples::histories);
 
 fn samples() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     for history in &*HISTORIES {
-        let mut cluster = FORMED.clone();
+        let mut cluster = FORMED.with(Cluster::clone);
         let mut records = cluster.run(history.clone());
         records.insert(0, Default::default());
         seeds.push(parts::join(records));
@@ -31,7 +33,7 @@ fn samples() -> Vec<Vec<u8>> {
 
 fn apply(snapshot: &[u8], records: &[&[u8]]) -> Option<MetadataState> {
     let mut state = match snapshot {
-        [] => FORMED.follower.clone(),
+        [] => FORMED.with(|formed| formed.follower.clone()),
         _ => restore(snapshot).ok()?,
     };
     state.image().cluster()?;
@@ -44,7 +46,7 @@ fn apply(snapshot: &[u8], records: &[&[u8]]) -> Option<MetadataState> {
 }
 
 fuzz_target!(init: {
-    LazyLock::force(&FORMED);
+    FORMED.with(|_initialized| ());
     seeds::offer(samples);
 }, |input: &[u8]| {
     if let [snapshot, records @ ..] = &parts::split(input)[..]
