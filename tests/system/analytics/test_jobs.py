@@ -25,7 +25,7 @@ def test_paused_job_stays_paused_across_a_restart_and_then_resumes(broker, servi
     broker.produce(topic, orders(5, 8))
     service.restart()
     status = service.wait_for_state("sinks", name, "paused")["status"]
-    assert status["partitions"] == [{"partition": 0, "committed_offset": 5, "end_offset": 8}]
+    assert status["partitions"] == [{"partition": 0, "start_offset": 0, "committed_offset": 5, "end_offset": 8}]
     jobs.act(name, "resume")
     assert jobs.assert_delivered(name, range(8))["records_written"] == 8
     assert (
