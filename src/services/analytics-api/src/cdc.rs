@@ -168,6 +168,9 @@ pub struct SourceStatus {
     /// The number of tables that may differ from their topics until a new snapshot.
     #[serde(default)]
     pub diverged_tables: usize,
+    /// The number of those tables whose changes are not captured. The warnings have the reasons.
+    #[serde(default)]
+    pub paused_tables: usize,
     /// The time since which each MySQL table has had a snapshot or a comparison with its checksum,
     /// in Unix milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -12,6 +12,8 @@ use url::Url;
 
 use crate::Result;
 
+const HOSTS_MAX: usize = 8;
+
 /// The form of the URLs of one kind of database.
 pub(crate) struct UrlSyntax {
     pub(crate) schemes: [&'static str; 2],
@@ -37,22 +39,50 @@ fn invalid<T>(reason: &str) -> Result<T> {
     Err(JobError::Invalid(format!("invalid database URL: {reason}")))
 }
 
+/// Returns one URL for each of the hosts in `url`, which are separated by commas as in libpq.
+fn split_hosts(url: &str) -> Vec<String> {
+    let Some(hosts_start) = url.find('@').map(|at| at + 1) else {
+        return vec![url.to_owned()];
+    };
+    let (before, rest) = url.split_at(hosts_start);
+    let (hosts, after) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+    hosts
+        .split(',')
+        .map(|host| format!("{before}{host}{after}"))
+        .collect()
+}
+
 impl Endpoint {
+    /// Returns an endpoint for each host in the job's URL, in their order. There is at least one.
+    pub(crate) fn all(syntax: &UrlSyntax, spec: &CdcSpec, secrets: &Secrets) -> Result<Vec<Self>> {
+        let urls = split_hosts(spec.url());
+        if urls.len() > HOSTS_MAX {
+            return invalid(&format!("it may have at most {HOSTS_MAX} hosts"));
+        }
+        urls.iter()
+            .map(|url| Self::parse(url, syntax, spec, secrets))
+            .collect()
+    }
+
     pub(crate) fn new(syntax: &UrlSyntax, spec: &CdcSpec, secrets: &Secrets) -> Result<Self> {
+        Self::parse(spec.url(), syntax, spec, secrets)
+    }
+
+    fn parse(url: &str, syntax: &UrlSyntax, spec: &CdcSpec, secrets: &Secrets) -> Result<Self> {
         let is_complete = |url: &Url| {
             syntax.schemes.contains(&url.scheme())
                 && !url.username().is_empty()
                 && (url.path().len() > 1) == syntax.has_database
                 && url.fragment().is_none()
         };
-        let Some(url) = Url::parse(spec.url()).ok().filter(is_complete) else {
+        let Some(url) = Url::parse(url).ok().filter(is_complete) else {
             let path = if syntax.has_database {
                 "/DATABASE"
             } else {
                 "; the database is part of the name of each table"
             };
             return invalid(&format!(
-                "expected {}://USER@HOST[:PORT]{path}",
+                "expected {}://USER@HOST[:PORT][,HOST[:PORT]...]{path}",
                 syntax.schemes[0]
             ));
         };
@@ -108,5 +138,22 @@ impl Endpoint {
                 .transpose()
                 .map_err(|error| JobError::Invalid(error.to_string()))?,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::split_hosts;
+
+    #[test]
+    fn splits_a_url_by_host() {
+        assert_eq!(
+            split_hosts("postgres://cdc@a:1,[::1]/shop,2?sslmode=require"),
+            [
+                "postgres://cdc@a:1/shop,2?sslmode=require",
+                "postgres://cdc@[::1]/shop,2?sslmode=require"
+            ]
+        );
+        assert_eq!(split_hosts("mysql://cdc@a"), ["mysql://cdc@a"]);
     }
 }

@@ -21,6 +21,9 @@ mod mysql;
 mod postgres;
 mod recovery;
 mod schema;
+mod store;
+mod table_state;
+mod topic;
 mod transport;
 
 pub use job_type::{Captures, open};

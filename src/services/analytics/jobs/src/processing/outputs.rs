@@ -361,6 +361,11 @@ impl Outputs {
         self.push_uncounted(name, input_partition, record);
     }
 
+    /// Adds a capture's marker, which does not count as a result.
+    pub fn push_marker(&mut self, name: &str, marker: Record) {
+        self.push_uncounted(name, 0, marker);
+    }
+
     /// Adds a dead letter. The original record's content is left out, and marked as omitted, if
     /// `has_content` is false or the topic would reject the whole letter.
     pub fn push_dead_letter(

@@ -1,0 +1,405 @@
+//! Writes the records and markers of captured tables, and applies the job's settings to each
+//! table's [`TableState`]. Both kinds of database use it.
+
+use tailwater_analytics_api::{
+    CdcSpec, ColumnChanges, ErrorPolicy, JobSpec, JobStatus, MARKER_HEADER, MARKER_TEMPLATE_HEADER,
+    Marker, SnapshotProgress, SourceStatus,
+};
+use tailwater_client::{Header, Record};
+use tailwater_jobs::{JobError, Outputs, ProcessorContext};
+
+use crate::Result;
+use crate::envelope::{Change, Format, Row, TableEncoder};
+use crate::job_type::settings;
+use crate::schema::{Datum, Schema};
+use crate::table_state::{Effect, Key, Pause, Phase, Policy, Remedy, TableState, UnloggedChange};
+
+/// The limit on the warnings in a job's status.
+const WARNINGS_MAX: usize = 10;
+
+/// The identity of a row that cannot be captured.
+pub(crate) struct RowId {
+    /// The row's key, which is empty if the table has none.
+    pub(crate) key: Key,
+    /// The key for a message, such as `id=7`.
+    pub(crate) description: String,
+}
+
+/// The writer of all topics of a capture.
+pub(crate) struct TopicWriter {
+    spec: JobSpec,
+    format: Format,
+    /// The number of changes that have been skipped since the last report.
+    skipped: u64,
+    /// The last event since the last report that the user should know of.
+    notice: Option<String>,
+}
+
+impl TopicWriter {
+    /// Creates a writer. `source` is the schema of the envelope's field of that name.
+    pub(crate) fn new(context: &ProcessorContext, source: Schema) -> Self {
+        let spec = context.setup.spec.clone();
+        let format = Format {
+            encoding: settings(&spec).encoding,
+            registry: context.registry.clone(),
+            source,
+        };
+        Self {
+            spec,
+            format,
+            skipped: 0,
+            notice: None,
+        }
+    }
+
+    /// Returns the state of a table that the job has not captured before.
+    pub(crate) fn add_table(&mut self, name: &str, outputs: &mut Outputs) -> TableState {
+        let topic = CdcSpec::topic(&self.spec.name, name);
+        let mut table = TableState::new(name.to_owned(), topic);
+        self.reopen_table(&mut table, outputs);
+        table
+    }
+
+    /// Returns whether a snapshot of `table` has been requested since it was stored.
+    pub(crate) fn is_requested(&self, table: &TableState) -> bool {
+        self.requests(table) > table.requests
+    }
+
+    fn requests(&self, table: &TableState) -> u64 {
+        let requests = settings(&self.spec).snapshots.get(&table.name);
+        requests.copied().unwrap_or(0)
+    }
+
+    /// Acts on the snapshot requests and the changes of settings since `table` was stored.
+    pub(crate) fn reopen_table(&mut self, table: &mut TableState, outputs: &mut Outputs) {
+        if self.is_requested(table) {
+            table.requests = self.requests(table);
+            table.has_records = !outputs.is_unused(&table.topic);
+
+            let change = UnloggedChange::new("a snapshot was requested", Effect::ReplacesRows);
+            let marker = table.read_again(change, self.policy(table, outputs));
+            push_marker(table, marker, None, outputs);
+        }
+
+        let settings_hash = self.settings_hash();
+        let has_new_settings = table.settings_hash != settings_hash;
+        table.settings_hash = settings_hash;
+        let may_be_fixed = |pause: &Pause| pause.until != Remedy::TableFixed;
+        if has_new_settings && table.pause().is_some_and(may_be_fixed) {
+            self.resume(table, outputs);
+        }
+    }
+
+    /// Returns a hash of the settings that can cause a table to pause.
+    fn settings_hash(&self) -> u64 {
+        let cdc = CdcSpec {
+            snapshots: std::collections::BTreeMap::new(),
+            tables: Vec::new(),
+            ..settings(&self.spec).clone()
+        };
+        let json = serde_json::to_vec(&(cdc, self.spec.on_error));
+        twox_hash::XxHash64::oneshot(0, &json.expect("the settings are valid JSON"))
+    }
+
+    fn policy(&self, table: &TableState, outputs: &Outputs) -> Policy {
+        Policy {
+            may_read_again: settings(&self.spec).auto_snapshot != Some(false),
+            accepts_difference: self.spec.on_error == ErrorPolicy::Skip,
+            has_markers: outputs.check_truncate(&table.topic, table.has_key).is_ok(),
+        }
+    }
+
+    /// Builds the encoder of a table's `columns`, of which those at the indexes `key` are its key.
+    /// Pauses the table and returns `None` if the registry rejects the schema.
+    ///
+    /// # Errors
+    /// The registry is unavailable.
+    pub(crate) fn encoder(
+        &mut self,
+        table: &mut TableState,
+        columns: Vec<(String, Schema)>,
+        key: Vec<usize>,
+    ) -> Result<Option<TableEncoder>> {
+        match TableEncoder::new(&table.topic, columns, key, &self.format) {
+            Ok(encoder) => Ok(Some(encoder)),
+            Err(JobError::Fatal(reason)) => {
+                self.pause(table, reason, Remedy::SettingsChanged);
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Stops writing a table's changes. A table that is paused already gets the new reason only if
+    /// the old one is of the same kind, because the old remedy is still needed otherwise.
+    pub(crate) fn pause(&mut self, table: &mut TableState, reason: String, until: Remedy) {
+        if table.pause().is_some_and(|pause| pause.until != until) {
+            return;
+        }
+        if table.pause().is_none() {
+            self.notice = Some(format!("{} was paused: {reason}", table.name));
+        }
+        table.phase = Phase::Paused(Pause { reason, until });
+    }
+
+    /// Starts the snapshot by which a paused table catches up.
+    pub(crate) fn resume(&mut self, table: &mut TableState, outputs: &mut Outputs) {
+        let marker = table.resume(self.policy(table, outputs));
+        push_marker(table, marker, None, outputs);
+    }
+
+    /// Reacts to a change that is not in the log. Call it before writing any later change.
+    pub(crate) fn handle_unlogged(
+        &mut self,
+        table: &mut TableState,
+        change: UnloggedChange,
+        outputs: &mut Outputs,
+    ) {
+        if table.takes_changes() {
+            self.notice = Some(format!("in {}, {}", table.name, change.cause));
+        }
+        let marker = table.handle_unlogged(change, self.policy(table, outputs));
+        push_marker(table, marker, None, outputs);
+    }
+
+    /// Starts an unfinished snapshot again from its beginning. A table without a key needs that
+    /// when the transaction that reads it has ended.
+    pub(crate) fn restart_snapshot(&mut self, table: &mut TableState, outputs: &mut Outputs) {
+        let change = UnloggedChange::new("its snapshot was interrupted", Effect::ChangesRows);
+        let marker = table.read_again(change, self.policy(table, outputs));
+        push_marker(table, marker, None, outputs);
+    }
+
+    /// Ends a table's snapshot, after its last row.
+    pub(crate) fn finish_snapshot(&mut self, table: &mut TableState, outputs: &mut Outputs) {
+        let marker = table.finish_snapshot();
+        push_marker(table, marker, None, outputs);
+    }
+
+    /// Tells readers of new columns that have kept the rows, or of an empty table. `template` is a
+    /// row for `encoder` that has the values of the filled columns, and [`Schema::filler`]s.
+    pub(crate) fn change_columns<'a>(
+        &mut self,
+        table: &mut TableState,
+        changes: ColumnChanges,
+        encoder: &TableEncoder,
+        template: Row<'a>,
+        source: &Datum<'a>,
+        outputs: &mut Outputs,
+    ) {
+        if !table.takes_changes() {
+            return;
+        }
+
+        // A reader that ignores the marker gets these columns' values only from new records.
+        let lacking = changes.renamed.values().chain(&changes.filled).next();
+        let has_markers = self.policy(table, outputs).has_markers;
+        let always_reads_again = settings(&self.spec).auto_snapshot == Some(true);
+        if let Some(column) = lacking
+            && (always_reads_again || !has_markers)
+        {
+            let cause = format!("older records lack column {column}");
+            let change = UnloggedChange::new(cause, Effect::AddsColumn);
+            self.handle_unlogged(table, change, outputs);
+        } else if has_markers {
+            let mut records = encoder.records(Change::Read(template), source, false);
+            let template = records.pop().and_then(|record| record.value);
+            push_marker(table, Some(Marker::Columns(changes)), template, outputs);
+        }
+    }
+
+    /// Writes all `records` of a row's change, or applies the error policy if there is a reason
+    /// instead, or if the topic would reject one.
+    pub(crate) fn write(
+        &mut self,
+        table: &mut TableState,
+        records: Result<Vec<Record>, String>,
+        row: impl FnOnce() -> RowId,
+        outputs: &mut Outputs,
+    ) {
+        let reason = match check(table, records, outputs) {
+            Ok(records) => {
+                table.has_records = true;
+                for record in records {
+                    outputs.push(&table.topic, 0, record);
+                }
+                return;
+            }
+            Err(reason) => reason,
+        };
+
+        let RowId { key, description } = row();
+        let row = if key.is_empty() {
+            "a row".to_owned()
+        } else {
+            format!("the row with {description}")
+        };
+        if self.spec.on_error == ErrorPolicy::Skip {
+            self.skipped += 1;
+            self.notice = Some(format!("skipped {row} in {}: {reason}", table.name));
+            return;
+        }
+
+        let until = if key.is_empty() {
+            Remedy::SettingsChanged
+        } else {
+            Remedy::RowFixed(key)
+        };
+        self.pause(table, format!("cannot capture {row}: {reason}"), until);
+    }
+
+    /// Resumes a table that waits for [`Remedy::RowFixed`] if `records`, which stand for that row's
+    /// new version, could be written. For a deleted row, call [`Self::resume`].
+    pub(crate) fn retry_row(
+        &mut self,
+        table: &mut TableState,
+        records: Result<Vec<Record>, String>,
+        outputs: &mut Outputs,
+    ) {
+        if check(table, records, outputs).is_ok() {
+            self.resume(table, outputs);
+        }
+    }
+
+    /// Writes a logged TRUNCATE.
+    pub(crate) fn truncate(
+        &mut self,
+        table: &mut TableState,
+        encoder: &TableEncoder,
+        source: &Datum<'_>,
+        outputs: &mut Outputs,
+    ) {
+        if let Err(obstacle) = outputs.check_truncate(&table.topic, table.has_key) {
+            table.divergence = Some(format!("a TRUNCATE was left out, because {obstacle}"));
+            return;
+        }
+        for record in encoder.records(Change::Truncate, source, false) {
+            outputs.push(&table.topic, 0, record);
+        }
+    }
+
+    /// Returns whether a change has been skipped since the last report.
+    pub(crate) fn has_skipped(&self) -> bool {
+        self.skipped > 0
+    }
+
+    /// Sets the job's status to `source`, completed with the state of `tables`. Each table comes
+    /// with the database's estimate of its rows.
+    pub(crate) fn report<'a>(
+        &mut self,
+        mut source: SourceStatus,
+        tables: impl Iterator<Item = (&'a TableState, u64)>,
+        status: &mut JobStatus,
+    ) {
+        let mut problems = Vec::new();
+        let mut reloads = Vec::new();
+        for (table, estimated_rows) in tables {
+            let problem = self.problem(table);
+            source.diverged_tables += usize::from(problem.is_some());
+            source.paused_tables += usize::from(table.pause().is_some());
+            problems.extend(problem);
+
+            let Some(snapshot) = table.snapshot() else {
+                continue;
+            };
+            let progress = source.snapshot.get_or_insert_with(|| SnapshotProgress {
+                table: Some(table.name.clone()),
+                ..SnapshotProgress::default()
+            });
+            progress.rows += snapshot.rows;
+            progress.estimated_rows += estimated_rows.max(snapshot.rows);
+            if let Some(cause) = &snapshot.cause {
+                reloads.push(format!("{} is read again, because {cause}", table.name));
+            }
+        }
+
+        // The most serious warnings come first.
+        source.warnings = [problems, reloads, source.warnings].concat();
+        source.warnings.truncate(WARNINGS_MAX);
+
+        status.source = Some(source);
+        status.records_rejected += std::mem::take(&mut self.skipped);
+        if let Some(notice) = self.notice.take() {
+            status.warning = Some(notice);
+        }
+    }
+
+    /// Returns the warning about a table that differs from its topic until somebody acts.
+    fn problem(&self, table: &TableState) -> Option<String> {
+        let name = &table.name;
+        let command = || format!("`tailwater cdc snapshot {} {name}`", self.spec.name);
+        let Some(Pause { reason, until }) = table.pause() else {
+            let cause = table.divergence.as_ref()?;
+            return Some(format!(
+                "in {name}, {cause}, so its topic and lake tables may differ from the database; \
+                 {} repairs that, if the topic has one partition and is not compacted",
+                command()
+            ));
+        };
+
+        let remedy = match until {
+            Remedy::TableFixed => "it resumes by itself once that is corrected".to_owned(),
+            Remedy::RowFixed(_) => format!(
+                "it resumes when that row is corrected or deleted, when the job's settings change \
+                 (such as --on-error skip), or with {}",
+                command()
+            ),
+            Remedy::SettingsChanged => format!("to resume it, run {}", command()),
+        };
+        Some(format!("{name} is paused: {reason}; {remedy}"))
+    }
+}
+
+/// Returns `records` if the table's topic would accept all of them, or else the reason.
+fn check(
+    table: &TableState,
+    records: Result<Vec<Record>, String>,
+    outputs: &Outputs,
+) -> Result<Vec<Record>, String> {
+    let records = records?;
+    for record in &records {
+        outputs
+            .check(&table.topic, record)
+            .map_err(|error| error.to_string())?;
+    }
+    Ok(records)
+}
+
+/// Writes `marker`, if there is one. Pauses the table if its topic no longer accepts the marker.
+fn push_marker(
+    table: &mut TableState,
+    marker: Option<Marker>,
+    template: Option<bytes::Bytes>,
+    outputs: &mut Outputs,
+) {
+    let Some(marker) = marker else {
+        return;
+    };
+
+    let json = serde_json::to_vec(&marker).expect("a marker is valid JSON");
+    let mut headers = vec![Header {
+        key: MARKER_HEADER.into(),
+        value: Some(json.into()),
+    }];
+    if template.is_some() {
+        headers.push(Header {
+            key: MARKER_TEMPLATE_HEADER.into(),
+            value: template,
+        });
+    }
+    let record = Record {
+        headers,
+        timestamp: tailwater_client::now_ms(),
+        ..Record::default()
+    };
+
+    match outputs.check(&table.topic, &record) {
+        Ok(()) => outputs.push_marker(&table.topic, record),
+        Err(error) => {
+            table.phase = Phase::Paused(Pause {
+                reason: format!("cannot write a marker: {error}"),
+                until: Remedy::SettingsChanged,
+            });
+        }
+    }
+}
