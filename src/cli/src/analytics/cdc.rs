@@ -12,8 +12,8 @@ use std::io::Write as _;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use serde::Serialize;
-use serde_json::Value;
-use tailwater_analytics_api::{CdcSpec, Job, JobKind};
+use serde_json::{Value, json};
+use tailwater_analytics_api::{ALL_TABLES, Job, JobKind, is_pattern};
 use tailwater_terminal::{TerminalSafe, notice};
 
 use super::job_options::JobOptions;
@@ -32,6 +32,28 @@ pub(crate) struct EncodingOptions {
     /// Form of numeric and money values, like Debezium's decimal.handling.mode
     #[arg(long, value_name = "MODE", default_value = "precise", value_parser = ["precise", "string", "double"])]
     decimals: String,
+    /// Form of dates and times, like Debezium's time.precision.mode [default: each column's
+    /// precision]
+    #[arg(long, value_name = "MODE", value_parser = ["adaptive-time-microseconds", "connect", "microseconds", "nanoseconds", "isostring"])]
+    time_precision: Option<String>,
+    /// Write each row without Debezium's envelope. The value says what a delete becomes [default:
+    /// tombstone]
+    #[arg(long, value_name = "DELETES", num_args = 0..=1, require_equals = true, default_missing_value = "tombstone", value_parser = ["tombstone", "drop", "rewrite", "rewrite-with-tombstone"])]
+    #[serde(rename = "unwrap.deletes")]
+    unwrap: Option<String>,
+    /// Start of the topics' names [default: the job's name]
+    #[arg(long, value_name = "PREFIX")]
+    topic_prefix: Option<String>,
+    /// Rename the topics that a regular expression matches, as in 'shop\.public\.(.*)=$1'.
+    /// Repeatable
+    #[arg(long = "route", value_name = "REGEX=NAME", value_parser = parse_route)]
+    routes: Option<Vec<Value>>,
+    /// PostgreSQL replication slot. If it exists, the job continues at its position
+    #[arg(long, value_name = "NAME")]
+    slot: Option<String>,
+    /// PostgreSQL publication, which may exist [default: tailwater_NAME]
+    #[arg(long, value_name = "NAME")]
+    publication: Option<String>,
 }
 
 #[derive(Debug, Args, Serialize)]
@@ -44,9 +66,35 @@ pub(crate) struct CdcOptions {
     /// tables are named DATABASE.TABLE
     #[arg(long, value_name = "URL")]
     mysql: Option<String>,
-    /// All tables to capture, separated by commas. Each gets the topic NAME.SCHEMA.TABLE
+    /// All tables to capture, separated by commas. Each gets the topic NAME.SCHEMA.TABLE. A
+    /// pattern, such as 'public.*' or '/REGEX/', also selects tables that are created later
     #[arg(long, value_name = "SCHEMA.TABLE", value_delimiter = ',')]
     tables: Option<Vec<String>>,
+    /// Tables or patterns to leave out, separated by commas
+    #[arg(long, value_name = "SCHEMA.TABLE", value_delimiter = ',')]
+    exclude_tables: Option<Vec<String>>,
+    /// Columns or patterns to leave out, separated by commas
+    #[arg(long, value_name = "SCHEMA.TABLE.COLUMN", value_delimiter = ',')]
+    exclude_columns: Option<Vec<String>>,
+    /// Columns or patterns whose values are replaced, separated by commas. RULE is hash:SECRET,
+    /// with the file that has the salt, stars:LENGTH or truncate:LENGTH
+    #[arg(long, value_name = "SCHEMA.TABLE.COLUMN=RULE", value_delimiter = ',')]
+    mask_columns: Option<Vec<String>>,
+    /// Columns that make up their table's record key, separated by commas [default: the primary
+    /// key]
+    #[arg(long, value_name = "SCHEMA.TABLE.COLUMN", value_delimiter = ',')]
+    key_columns: Option<Vec<String>>,
+    /// Capture only changes, without the existing rows. The topics may then have earlier records,
+    /// such as those of a Debezium connector
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    skip_snapshot: Option<bool>,
+    /// Changes to leave out, separated by commas: c (insert), u (update), d (delete), t (TRUNCATE)
+    #[arg(long, value_name = "OP", value_delimiter = ',')]
+    skip_operations: Option<Vec<String>>,
+    /// Whether to announce reloads and new columns with records that have neither a key nor a
+    /// value. Lake sinks need them, and some other consumers fail on them [default: true]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    markers: Option<bool>,
     /// File in the service's secrets directory with the database user's password
     #[arg(long, value_name = "NAME")]
     password_secret: Option<String>,
@@ -93,6 +141,14 @@ fn bool_or_empty() -> impl TypedValueParser<Value = Value> {
     PossibleValuesParser::new(values).map(|text| text.parse().map_or(text.into(), Value::Bool))
 }
 
+/// Parses `REGEX=NAME`. A topic's name has no `=`, so the last one separates the parts.
+fn parse_route(text: &str) -> anyhow::Result<Value> {
+    let Some((from, to)) = text.rsplit_once('=') else {
+        anyhow::bail!("expected REGEX=NAME")
+    };
+    Ok(json!({"from": from, "to": to}))
+}
+
 /// Parses a duration into milliseconds. The empty string is kept, and removes the setting.
 fn duration_or_empty(text: &str) -> anyhow::Result<Value> {
     match text {
@@ -115,12 +171,9 @@ impl JobOptions for CdcOptions {
         let name = &old.spec.name;
 
         // The job was altered. Name the tables that it no longer captures.
-        if let Some(new) = new.and_then(|job| job.spec.capture()) {
-            for table in cdc
-                .tables
-                .iter()
-                .filter(|table| !new.tables.contains(table))
-            {
+        if let Some(new_rules) = new.and_then(|job| job.spec.table_rules()) {
+            let is_removed = |table: &&String| !is_pattern(table) && !new_rules.selects(table);
+            for table in cdc.tables.iter().filter(is_removed) {
                 notice!(
                     "warning: {table} is no longer captured; to add it again, run `tailwater {} \
                      snapshot {name} {table}`",
@@ -144,15 +197,14 @@ impl JobOptions for CdcOptions {
         }
         notice!(
             "unless another cluster uses its publication, run: DROP PUBLICATION \"{}\"",
-            CdcSpec::publication(name)
+            cdc.publication_name(name)
         );
     }
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CdcAction {
-    /// Reload tables from their current rows. This writes a TRUNCATE, which empties their lake
-    /// tables, and then a new snapshot
+    /// Read tables again. Their lake tables are replaced when that is complete
     Snapshot {
         /// Job name
         name: String,
@@ -170,22 +222,25 @@ impl CdcAction {
         let Self::Snapshot { name, tables, all } = self;
         command.change(name, "requested a snapshot in", |client| {
             let mut spec = client.job(O::KIND, name)?.spec;
-            let Some(cdc) = spec.capture_mut() else {
+            let rules = spec.table_rules();
+            let (Some(cdc), Some(rules)) = (spec.capture_mut(), rules) else {
                 anyhow::bail!("{name} reads no database, so it has no tables to snapshot")
             };
 
             // The job's settings count the snapshots that were requested for each table. The
             // service takes a new snapshot whenever a count rises.
-            let requested = if *all {
-                cdc.tables.clone()
-            } else {
-                tables.clone()
-            };
-            for table in requested {
-                *cdc.snapshots.entry(table.clone()).or_default() += 1;
-                if !cdc.tables.contains(&table) {
-                    cdc.tables.push(table);
+            if *all {
+                *cdc.snapshots.entry(ALL_TABLES.to_owned()).or_default() += 1;
+            }
+            for table in tables {
+                if is_pattern(table) {
+                    anyhow::bail!("{table} is a pattern: name each table, or use --all");
+                } else if rules.excludes(table) {
+                    anyhow::bail!("the settings of {name} exclude table {table}");
+                } else if !rules.selects(table) {
+                    cdc.tables.push(table.clone());
                 }
+                *cdc.snapshots.entry(table.clone()).or_default() += 1;
             }
             Ok(client.alter_job(&spec)?)
         })

@@ -10,6 +10,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::{ChangeOperation, ColumnMask, Route, TimePrecision, Unwrap, is_pattern};
+
+/// The key in [`CdcSpec::snapshots`] that stands for all tables.
+pub const ALL_TABLES: &str = "*";
+
 const DEFAULT_VERIFY_INTERVAL: Duration = Duration::from_hours(24);
 
 /// The settings of a job that captures the changes of database tables.
@@ -29,8 +34,65 @@ pub struct CdcSpec {
     /// The secret with the CAs of the server's certificate, in PEM. The default is the system's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_secret: Option<String>,
-    /// The tables, each as `SCHEMA.TABLE` without quotes.
+    /// The tables, each as `SCHEMA.TABLE` without quotes. In this and the following lists, `*`
+    /// matches any characters, and an entry between slashes is a regular expression.
     pub tables: Vec<String>,
+    /// The tables to leave out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub exclude_tables: Vec<String>,
+    /// The only schemas whose tables are captured, unless the list is empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub schemas: Vec<String>,
+    /// The schemas to leave out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub exclude_schemas: Vec<String>,
+    /// The only columns that are captured, unless the list is empty. Each is `SCHEMA.TABLE.COLUMN`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub columns: Vec<String>,
+    /// The columns to leave out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub exclude_columns: Vec<String>,
+    /// The columns whose values are replaced.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mask_columns: Vec<ColumnMask>,
+    /// The columns that make up the keys of their tables' records, in place of the primary key.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub key_columns: Vec<String>,
+    /// The start of the topics' names. The default is the job's name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub topic_prefix: Option<String>,
+    /// The rules that rename topics, which apply one after the other.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub routes: Vec<Route>,
+    /// PostgreSQL's replication slot. If the slot exists, a new job continues at its position. The
+    /// default is a name with the job's ID.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slot: Option<String>,
+    /// PostgreSQL's publication, which may exist. The default is `tailwater_JOB`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub publication: Option<String>,
+    /// Whether the job must neither create nor alter its publication.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fixed_publication: bool,
+    /// Whether a table starts without a snapshot. Its topic may then have earlier records, such as
+    /// those of a Debezium connector.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub skip_snapshot: bool,
+    /// The kinds of change that get no records.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub skip_operations: Vec<ChangeOperation>,
+    /// Whether a tombstone follows each delete. By default it does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tombstones: Option<bool>,
+    /// Whether the topics get [markers](crate::Marker). By default they do.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub markers: Option<bool>,
+    /// If it is set, the value of a record is the row, without an envelope.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unwrap: Option<Unwrap>,
+    /// The representation of dates and times. By default each has its column's precision.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_precision: Option<TimePrecision>,
     /// The encoding of keys and values.
     #[serde(default)]
     pub encoding: ChangeEncoding,
@@ -40,8 +102,8 @@ pub struct CdcSpec {
     /// The columns that keep the database's text form, each as `SCHEMA.TABLE.COLUMN`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub text_columns: Vec<String>,
-    /// The number of new snapshots that have been requested for each table. Raising a count
-    /// requests one more, and the service never lowers a count.
+    /// The number of new snapshots that have been requested for each table, and for
+    /// [`ALL_TABLES`]. Raising a count requests one more, and the service never lowers a count.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub snapshots: BTreeMap<String, u64>,
     /// Whether deleting the job leaves its replication slot in the database.
@@ -89,8 +151,32 @@ impl CdcSpec {
         }
     }
 
-    /// Returns the topic of a job's table. As in Debezium, `_` replaces the characters that a
-    /// topic's name cannot have.
+    /// Returns whether tables that are created later can be selected.
+    #[must_use]
+    pub fn has_table_patterns(&self) -> bool {
+        self.tables.iter().any(|entry| is_pattern(entry))
+    }
+
+    /// Returns the number of new snapshots that have been requested for a table. It never falls.
+    #[must_use]
+    pub fn snapshot_requests(&self, table: &str) -> u64 {
+        let count = |key| self.snapshots.get(key).copied().unwrap_or(0);
+        count(table).saturating_add(count(ALL_TABLES))
+    }
+
+    /// Returns whether the topics get markers. Records without an envelope never have any.
+    #[must_use]
+    pub fn writes_markers(&self) -> bool {
+        self.markers.unwrap_or(true) && self.unwrap.is_none()
+    }
+
+    /// Returns the start of the topics' names, which is also the `name` in each record's `source`.
+    #[must_use]
+    pub fn topic_prefix<'a>(&'a self, job: &'a str) -> &'a str {
+        self.topic_prefix.as_deref().unwrap_or(job)
+    }
+
+    /// Returns the topic of a table in a job without a prefix or routes.
     #[must_use]
     pub fn topic(job: &str, table: &str) -> String {
         format!("{job}.{table}").replace(
@@ -99,14 +185,21 @@ impl CdcSpec {
         )
     }
 
-    /// Returns the name of a job's publication.
+    /// Returns the default name of a job's publication.
     #[must_use]
     pub fn publication(job: &str) -> String {
         format!("tailwater_{job}")
     }
 
+    /// Returns the name of a job's publication.
+    #[must_use]
+    pub fn publication_name(&self, job: &str) -> String {
+        let default = || format!("tailwater_{job}");
+        self.publication.clone().unwrap_or_else(default)
+    }
+
     /// Returns the name of a setting that differs in `new` and cannot be changed. These settings
-    /// determine the bytes of the records' keys.
+    /// determine the bytes of the records' keys, their topics, or the position in the log.
     pub(crate) fn immutable_difference(&self, new: &Self) -> Option<&'static str> {
         if self.encoding != new.encoding {
             Some("encoding")
@@ -114,6 +207,18 @@ impl CdcSpec {
             Some("decimals")
         } else if self.mysql.is_some() != new.mysql.is_some() {
             Some("mysql")
+        } else if self.time_precision != new.time_precision {
+            Some("time_precision")
+        } else if self.unwrap.is_some() != new.unwrap.is_some() {
+            Some("unwrap")
+        } else if self.topic_prefix != new.topic_prefix {
+            Some("topic_prefix")
+        } else if self.routes != new.routes {
+            Some("routes")
+        } else if self.slot != new.slot {
+            Some("slot")
+        } else if self.publication != new.publication {
+            Some("publication")
         } else {
             None
         }

@@ -19,7 +19,7 @@ use tailwater_record::Lag;
 
 use crate::{
     CdcSpec, IndexSpec, JobConnector, PipelineOutput, PipelineSource, PipelineSpec, SinkSpec,
-    SourceStatus, TransformSpec, ViewSpec,
+    SourceStatus, TableRules, TransformSpec, ViewSpec,
 };
 
 /// The topic with the definitions and statuses of all jobs.
@@ -178,6 +178,13 @@ impl JobSpec {
         }
     }
 
+    /// Returns the compiled rules for the tables of a capture, or of a pipeline's database. Invalid
+    /// rules, which the service never stores, give `None` too.
+    #[must_use]
+    pub fn table_rules(&self) -> Option<TableRules> {
+        TableRules::new(&self.name, self.capture()?).ok()
+    }
+
     /// Returns the same as [`JobSpec::capture`], to be changed.
     pub fn capture_mut(&mut self) -> Option<&mut CdcSpec> {
         match &mut self.output {
@@ -212,7 +219,8 @@ impl JobSpec {
         }
     }
 
-    /// Returns the topics to which the job writes its results, late records and dead letters.
+    /// Returns the topics to which the job writes its results, late records and dead letters. For
+    /// a capture, these do not include the topics of the tables that only a pattern selects.
     #[must_use]
     pub fn written_topics(&self) -> Vec<String> {
         let mut topics = match &self.output {
@@ -222,11 +230,13 @@ impl JobSpec {
                 .chain(&view.late_topic)
                 .cloned()
                 .collect(),
-            JobOutput::Cdc(cdc) => cdc
-                .tables
-                .iter()
-                .map(|table| CdcSpec::topic(&self.name, table))
-                .collect(),
+            JobOutput::Cdc(_) => {
+                let mut topics = BTreeSet::new();
+                if let Some(rules) = self.table_rules() {
+                    topics.extend(rules.named_tables().map(|table| rules.topic(table)));
+                }
+                Vec::from_iter(topics)
+            }
             JobOutput::Pipeline(pipeline) => match &pipeline.output {
                 PipelineOutput::Topic(name) => vec![name.clone()],
                 _ => Vec::new(),

@@ -11,6 +11,7 @@
 //! # Ok::<(), serde_json::Error>(())
 //! ```
 
+mod capture;
 mod cdc;
 mod client;
 mod connector;
@@ -28,6 +29,7 @@ mod template;
 mod transform;
 mod view;
 
+pub use capture::*;
 pub use cdc::*;
 pub use client::{AnalyticsClient, AnalyticsError, QueryEvents};
 pub use connector::*;

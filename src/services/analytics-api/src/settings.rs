@@ -131,7 +131,7 @@ impl JobSpec {
             JobOutput::Transform(transform) => transform.outputs.join(","),
             JobOutput::View(_) => self.name.clone(),
             JobOutput::Pipeline(pipeline) => pipeline.output.summary(),
-            JobOutput::Cdc(_) => format!("{}.*", self.name),
+            JobOutput::Cdc(cdc) => format!("{}.*", cdc.topic_prefix(&self.name)),
         }
     }
 }

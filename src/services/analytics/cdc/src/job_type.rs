@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tailwater_analytics_api::{
-    CdcSpec, ChangeEncoding, ErrorPolicy, Job, JobKind, JobOutput, JobSpec, SourceStatus,
-    StartPosition,
+    CdcSpec, ChangeEncoding, ColumnRules, ErrorPolicy, Job, JobKind, JobOutput, JobSpec, RuleError,
+    SourceStatus, StartPosition, TableRules, is_pattern,
 };
 use tailwater_jobs::{JobError, Prepared, Processor, ProcessorContext, ProcessorType, Secrets};
 use tailwater_service::{Budget, Caller, ServiceError};
@@ -63,6 +63,11 @@ fn refreshed(cdc: &CdcSpec, secrets: &Secrets, mut status: SourceStatus) -> Resu
     Ok(status)
 }
 
+fn is_slot_name(name: &str) -> bool {
+    let is_legal = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
+    (1..=63).contains(&name.len()) && name.bytes().all(is_legal)
+}
+
 impl Captures {
     /// Creates the job type. Avro needs a schema registry.
     #[must_use]
@@ -91,6 +96,11 @@ impl Captures {
 
     fn check(&self, spec: &JobSpec) -> Result<()> {
         let cdc = settings(spec);
+        let invalid = |error: RuleError| JobError::Invalid(error.to_string());
+        TableRules::new(&spec.name, cdc).map_err(invalid)?;
+        ColumnRules::new(cdc).map_err(invalid)?;
+
+        let has_schema = |table: &String| table.contains('.') || is_pattern(table);
         let reason = if !spec.topic.is_empty() || spec.start != StartPosition::Earliest {
             "a capture has neither `topic` nor `start`"
         } else if spec.on_error == ErrorPolicy::DeadLetter {
@@ -105,10 +115,14 @@ impl Captures {
             "`global_lock` is only for MySQL and MariaDB"
         } else if cdc.verify_interval_ms.is_some() && cdc.postgres.is_some() {
             "`verify_interval_ms` is only for MySQL and MariaDB"
-        } else if cdc.tables.is_empty() || !cdc.tables.iter().all(|table| table.contains('.')) {
+        } else if cdc.mysql.is_some()
+            && (cdc.slot.is_some() || cdc.publication.is_some() || cdc.fixed_publication)
+        {
+            "`slot`, `publication` and `fixed_publication` are only for PostgreSQL"
+        } else if !cdc.slot.as_deref().is_none_or(is_slot_name) {
+            "the name of a slot must have 1 to 63 lower-case letters, digits and '_'"
+        } else if cdc.tables.is_empty() || !cdc.tables.iter().all(has_schema) {
             "name each table with its schema, such as public.orders, or in MySQL with its database"
-        } else if cdc.tables.iter().any(|table| table.ends_with('*')) {
-            "patterns are not supported: name each table"
         } else if cdc.encoding == ChangeEncoding::Avro && !self.has_registry {
             "the encoding avro needs a schema registry, and this service has none"
         } else {

@@ -72,8 +72,8 @@ pub use job_type::{
 pub use partitioners::{Admission, Partitioners};
 pub use peers::Peers;
 pub use processing::{
-    InputPartition, Inputs, OutputError, Outputs, PolledChunk, Prepared, Processed, Processor,
-    ProcessorContext, ProcessorLimits, ProcessorSetup, ProcessorType, RequestHandler,
+    AddTopicError, InputPartition, Inputs, OutputError, Outputs, PolledChunk, Prepared, Processed,
+    Processor, ProcessorContext, ProcessorLimits, ProcessorSetup, ProcessorType, RequestHandler,
     TruncateError, run_processor,
 };
 pub use runtime::{CredentialsLoader, JobRuntime, JobsConfig};

@@ -151,6 +151,7 @@ pub(crate) fn check_flows(jobs: &[StoredJob], spec: &JobSpec) -> Result<(), JobE
     }
 
     for other in &others {
+        check_distinct_captures(spec, &other.settings.spec)?;
         check_sole_writer(spec, &other.settings.spec)?;
         check_sole_writer(&other.settings.spec, spec)?;
     }
@@ -169,6 +170,31 @@ pub(crate) fn check_flows(jobs: &[StoredJob], spec: &JobSpec) -> Result<(), JobE
     Ok(())
 }
 
+/// Fails if two captures would share a replication slot, or could select tables with the same
+/// topic.
+fn check_distinct_captures(spec: &JobSpec, other: &JobSpec) -> Result<(), JobError> {
+    let (Some(capture), Some(other_capture)) = (spec.capture(), other.capture()) else {
+        return Ok(());
+    };
+
+    let prefix = capture.topic_prefix(&spec.name);
+    let shared = if prefix == other_capture.topic_prefix(&other.name) {
+        format!("the topic prefix {prefix}")
+    } else if let Some(slot) = &capture.slot
+        && capture.slot == other_capture.slot
+        && capture.postgres == other_capture.postgres
+    {
+        format!("the replication slot {slot}")
+    } else {
+        return Ok(());
+    };
+    Err(JobError::Invalid(format!(
+        "{} {} already has {shared}: use another one",
+        other.kind(),
+        other.name
+    )))
+}
+
 /// Fails if `owner` is a view or a capture, and `other` writes to one of its topics.
 fn check_sole_writer(owner: &JobSpec, other: &JobSpec) -> Result<(), JobError> {
     let (kind, owned) = match owner.kind() {
@@ -177,11 +203,15 @@ fn check_sole_writer(owner: &JobSpec, other: &JobSpec) -> Result<(), JobError> {
         _ => return Ok(()),
     };
 
-    match other
-        .written_topics()
-        .iter()
-        .find(|topic| owned.contains(topic))
-    {
+    // A capture also owns the topics of the tables that its patterns select, now or later.
+    let rules = owner.table_rules();
+    let is_owned = |topic: &&String| {
+        owned.contains(topic)
+            || rules
+                .as_ref()
+                .is_some_and(|rules| rules.is_topic_of_selected_table(topic))
+    };
+    match other.written_topics().iter().find(is_owned) {
         Some(topic) => Err(JobError::Invalid(format!(
             "a {kind} and another job cannot both write to topic {topic}"
         ))),

@@ -31,7 +31,6 @@ const NAME_BYTES_MAX: usize = 100;
 const TOPIC_NAME_BYTES_MAX: usize = 249;
 /// Maximum inputs of a processor, and maximum topics that it writes to.
 const TOPICS_MAX: usize = 32;
-const CAPTURED_TABLES_MAX: usize = 256;
 /// The room for the headers that a dead letter has in addition to the original's.
 const HEADER_BYTES: i32 = 16 << 10;
 
@@ -58,18 +57,13 @@ pub(crate) fn check_name(what: &str, name: &str) -> Result<(), JobError> {
 pub(crate) fn check_spec(runtime: &JobRuntime, spec: &JobSpec) -> Result<(), JobError> {
     check_name(&spec.kind().to_string(), &spec.name)?;
 
-    let topics_max = if spec.kind() == JobKind::Cdc {
-        CAPTURED_TABLES_MAX
-    } else {
-        TOPICS_MAX
-    };
     let topic_count = spec
         .written_topics()
         .len()
         .max(topics::selectors(spec).count());
-    if spec.kind().is_processor() && topic_count > topics_max {
+    if spec.kind().is_processor() && spec.kind() != JobKind::Cdc && topic_count > TOPICS_MAX {
         return Err(JobError::Invalid(format!(
-            "a {} can read {topics_max} topics or tables, and write to as many topics",
+            "a {} can read {TOPICS_MAX} topics, and write to as many",
             spec.kind()
         )));
     }
@@ -136,11 +130,11 @@ fn find_mistake(runtime: &JobRuntime, spec: &JobSpec) -> Option<&'static str> {
     None
 }
 
-fn is_valid_topic_name(topic: &str) -> bool {
+pub(crate) fn is_valid_topic_name(topic: &str) -> bool {
     (1..=TOPIC_NAME_BYTES_MAX).contains(&topic.len()) && topic.bytes().all(is_legal)
 }
 
-fn is_internal(topic: &str) -> bool {
+pub(crate) fn is_internal(topic: &str) -> bool {
     is_reserved_topic(topic) || topic.starts_with("__")
 }
 

@@ -19,7 +19,9 @@ use std::{io, thread};
 use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::{ErrorPolicy, JobOutput, JobStatus};
 use tailwater_client::now_ms;
-use tailwater_client::{Config, Record, TransactionConfig, TransactionalProducer};
+use tailwater_client::{
+    Codec, Compression, Config, Record, TransactionConfig, TransactionalProducer,
+};
 use tailwater_service::WorkerChannel;
 use tailwater_source::{
     Fingerprints, InputCursor, Loss, LossPolicy, Offsets, SourceError, TopicReader, TopicSnapshot,
@@ -181,6 +183,25 @@ async fn refresh_outputs(
     Ok(())
 }
 
+/// Creates the producer of the job's transactions, which fences all earlier workers.
+async fn start_producer(
+    context: &ProcessorContext,
+    outputs: &mut Outputs,
+) -> Result<TransactionalProducer, JobError> {
+    let mut config = TransactionConfig::new(&*outputs.state_topic);
+    config.producer.batch_bytes_max = outputs.choose_batch_bytes();
+    if context.setup.spec.capture().is_some() {
+        // Most of a change record is its schema and its envelope, which all records repeat.
+        config.producer.compression = Compression::of(Codec::Zstd);
+    }
+
+    let kafka = Config {
+        timeout: TRANSACTION_TIMEOUT,
+        ..context.kafka.clone()
+    };
+    Ok(TransactionalProducer::init(connect(&kafka).await?, config).await?)
+}
+
 impl<'a> Driver<'a> {
     async fn open(
         context: &'a ProcessorContext,
@@ -188,18 +209,12 @@ impl<'a> Driver<'a> {
     ) -> Result<Self, JobError> {
         let setup = &context.setup;
         let mut inputs = Inputs::connect(&context.kafka).await?;
-        let mut outputs = Outputs::new(setup.spec.state_topic(setup.id));
+        let mut outputs = Outputs::new(setup.spec.state_topic(setup.id), &context.kafka);
         refresh_outputs(setup, &mut inputs, &mut outputs).await?;
 
         // Fence earlier workers before reading the state topic, so that they cannot change it
         // afterwards.
-        let mut config = TransactionConfig::new(&*outputs.state_topic);
-        config.producer.batch_bytes_max = outputs.batch_bytes_max();
-        let kafka = Config {
-            timeout: TRANSACTION_TIMEOUT,
-            ..context.kafka.clone()
-        };
-        let producer = TransactionalProducer::init(connect(&kafka).await?, config).await?;
+        let producer = start_producer(context, &mut outputs).await?;
 
         let mut driver = Self {
             context,
@@ -214,6 +229,7 @@ impl<'a> Driver<'a> {
             last_report: Instant::now(),
         };
         Box::pin(driver.restore()).await?;
+        Box::pin(driver.outputs.load_added(&mut driver.inputs.client)).await?;
 
         // Continue from the checkpoint.
         let status = &mut driver.checkpoint.status;
@@ -264,6 +280,7 @@ impl<'a> Driver<'a> {
         while let Some(chunk) = reader.next().await? {
             for record in chunk.records {
                 self.processor.restore(&record)?;
+                self.outputs.restore(&record);
                 if record.key.as_ref().is_some_and(|key| key == CHECKPOINT_KEY) {
                     last_checkpoint = Some(record);
                 }
@@ -595,6 +612,7 @@ impl<'a> Driver<'a> {
             &mut self.outputs,
             &mut self.checkpoint.status,
         )?;
+        self.outputs.check_available()?;
         self.account_outputs();
         let has_new_missing_records = self.report_missing_records();
 
@@ -626,7 +644,8 @@ impl<'a> Driver<'a> {
         }
         checkpoint.status.records_written += std::mem::take(&mut self.outputs.written);
 
-        let previous_ids = std::mem::replace(&mut checkpoint.output_ids, self.outputs.topic_ids());
+        let current_ids = self.outputs.topic_ids.clone();
+        let previous_ids = std::mem::replace(&mut checkpoint.output_ids, current_ids);
         for (name, previous_id) in previous_ids {
             if checkpoint
                 .output_ids

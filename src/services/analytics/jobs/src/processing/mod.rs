@@ -10,9 +10,11 @@
 //! **Invariant:** output, state, dead letters, counts and offsets are committed in one transaction
 //! under one transactional ID. A worker fences that ID before it reads the state topic.
 
+mod added_topics;
 mod buffer;
 mod driver;
 mod inputs;
+mod output_topic;
 mod outputs;
 mod protocol;
 pub(crate) mod provision;
@@ -28,6 +30,7 @@ use tailwater_service::{Caller, WorkerChannel};
 use tailwater_source::RegistryClient;
 use uuid::Uuid;
 
+pub use self::added_topics::AddTopicError;
 pub use self::driver::run_processor;
 pub use self::inputs::{InputPartition, Inputs, PolledChunk};
 pub use self::outputs::{OutputError, Outputs, TruncateError};

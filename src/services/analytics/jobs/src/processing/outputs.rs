@@ -13,40 +13,22 @@ use std::sync::Arc;
 
 use tailwater_analytics_api::STATE_TOPIC_PREFIX;
 use tailwater_client::now_ms;
-use tailwater_client::{Client, Error, Record, Tokio, TransactionalProducer, partition_of_key};
+use tailwater_client::{
+    Client, Config, Error, Record, Tokio, TransactionalProducer, partition_of_key,
+};
 use uuid::Uuid;
 
-use super::buffer::RETENTION;
+use super::added_topics::{AddTopicError, AddedTopics};
+use super::output_topic::{DEFAULT_BATCH_BYTES, OutputTopic};
 use super::provision::{find, is_unused};
 use crate::JobError;
 use crate::dead_letters::without_content;
 
 /// The size of the buffered records at which they are committed.
 const BUFFER_BYTES: usize = 16 << 20;
-/// Kafka's default `max.message.bytes`.
-const DEFAULT_BATCH_BYTES: usize = 1_048_588;
 /// Upper bounds on the framing of a batch with one record, and of a header.
 const BATCH_OVERHEAD_BYTES: usize = 100;
 const HEADER_OVERHEAD_BYTES: usize = 10;
-
-/// What is known about an output topic, as of the last refresh.
-#[derive(Default)]
-struct OutputTopic {
-    id: Uuid,
-    partitions: i32,
-    /// Whether the topic has never had a record, including the uncommitted ones.
-    is_unused: bool,
-    /// The size of the largest record that may be sent.
-    bytes_max: usize,
-    cleanup_policy: String,
-    /// Whether retention is disabled, as it must be for the topic that buffers a pipeline's
-    /// results.
-    has_unlimited_retention: bool,
-    /// How far a timestamp may be before the present.
-    timestamp_before_max_ms: i64,
-    /// How far a timestamp may be after the present.
-    timestamp_after_max_ms: i64,
-}
 
 /// A record that waits for the next commit.
 struct PendingRecord {
@@ -88,6 +70,9 @@ pub enum OutputError {
         /// The output topic.
         topic: String,
     },
+    /// The topic could not be added.
+    #[error(transparent)]
+    NotAdded(AddTopicError),
 }
 
 /// The reason why a topic cannot hold a TRUNCATE. The message includes the remedy.
@@ -106,11 +91,7 @@ pub enum TruncateError {
 
 /// Checks that a topic can hold the change event for a SQL TRUNCATE. That record has no key, and is
 /// written to one partition. `is_spread` says that the table's rows are in several partitions.
-pub(super) fn check_truncate(
-    name: &str,
-    is_spread: bool,
-    cleanup_policy: &str,
-) -> Result<(), TruncateError> {
+fn check_truncate(name: &str, is_spread: bool, cleanup_policy: &str) -> Result<(), TruncateError> {
     if is_spread {
         Err(TruncateError::SeveralPartitions(name.to_owned()))
     } else if cleanup_policy.contains("compact") {
@@ -124,6 +105,12 @@ pub(super) fn check_truncate(
 pub struct Outputs {
     pub(super) state_topic: Arc<str>,
     topics: BTreeMap<Arc<str>, OutputTopic>,
+    /// The IDs of the topics that the job's settings name, and of its own topics.
+    pub(super) topic_ids: BTreeMap<String, Uuid>,
+    /// The topics that the processor adds. It is `None` if the outputs are detached.
+    added: Option<AddedTopics>,
+    /// The size up to which the producer combines records in a batch.
+    batch_bytes: usize,
     records: Vec<PendingRecord>,
     /// The size of `records`.
     bytes: usize,
@@ -149,13 +136,12 @@ impl Outputs {
         BATCH_OVERHEAD_BYTES + payload_bytes + header_bytes.sum::<usize>()
     }
 
-    pub(super) fn new(state_topic: String) -> Self {
+    pub(super) fn new(state_topic: String, kafka: &Config) -> Self {
         Self {
             state_topic: state_topic.into(),
             topics: BTreeMap::new(),
-            records: Vec::new(),
-            bytes: 0,
-            written: 0,
+            added: Some(AddedTopics::new(kafka)),
+            ..Self::detached(Vec::new())
         }
     }
 
@@ -163,24 +149,102 @@ impl Outputs {
     /// committed, so their topics need not exist.
     #[must_use]
     pub fn detached(names: Vec<String>) -> Self {
-        let topic = || OutputTopic {
-            partitions: 1,
-            bytes_max: BUFFER_BYTES,
-            timestamp_before_max_ms: i64::MAX,
-            timestamp_after_max_ms: i64::MAX,
-            ..OutputTopic::default()
-        };
-
         // The state topic has an empty name.
         let topics = names
             .into_iter()
             .chain([String::new()])
-            .map(|name| (name.into(), topic()))
+            .map(|name| (name.into(), OutputTopic::unlimited()))
             .collect();
         Self {
+            state_topic: "".into(),
             topics,
-            ..Self::new(String::new())
+            topic_ids: BTreeMap::new(),
+            added: None,
+            batch_bytes: 0,
+            records: Vec::new(),
+            bytes: 0,
+            written: 0,
         }
+    }
+
+    /// Adds an output topic, and creates it with the permissions of the job's user if it is
+    /// missing. Each worker must add the topic before it writes there. The call blocks, unless the
+    /// job has had the topic before.
+    ///
+    /// # Errors
+    /// The job cannot use the topic, which then rejects all records until another call succeeds.
+    /// Unless `may_have_records` is set, that includes a topic that others have written to.
+    pub fn add_topic(&mut self, name: &str, may_have_records: bool) -> Result<(), AddTopicError> {
+        let Some(added) = &mut self.added else {
+            let topic = self.topics[&self.state_topic].clone();
+            self.topics.entry(name.into()).or_insert(topic);
+            return Ok(());
+        };
+
+        let is_claimed = added.has_records(name).is_some();
+        let found = match self.topics.get(name) {
+            Some(topic) if topic.is_added => return Ok(()),
+            Some(topic) if is_claimed && topic.rejection.is_none() => Ok(topic.clone()),
+            _ => tokio::task::block_in_place(|| {
+                let claim = Box::pin(added.claim(name, may_have_records));
+                tokio::runtime::Handle::current().block_on(claim)
+            }),
+        };
+
+        let name: Arc<str> = name.into();
+        let found = found.and_then(|topic| {
+            if topic.bytes_max < self.batch_bytes * 2 {
+                return Err(AddTopicError::SmallBatches(name.to_string()));
+            }
+            added.start_using(Arc::clone(&name))?;
+            Ok(topic)
+        });
+        let topic = match found {
+            Ok(topic) => OutputTopic {
+                is_added: true,
+                ..topic
+            },
+            Err(error) => OutputTopic {
+                rejection: Some(error),
+                ..OutputTopic::unlimited()
+            },
+        };
+
+        let rejection = topic.rejection.clone();
+        if let Some(AddTopicError::Unavailable(error)) = &rejection {
+            added.failure = Some(error.clone());
+        }
+        self.topics.insert(name, topic);
+        rejection.map_or(Ok(()), Err)
+    }
+
+    /// Returns whether an added topic has records, including those that wait for the next commit
+    /// and excluding the job's aborted ones. Returns `None` for all other topics.
+    #[must_use]
+    pub fn has_records(&self, name: &str) -> Option<bool> {
+        self.added.as_ref()?.has_records(name)
+    }
+
+    /// Applies a record of the state topic.
+    pub(super) fn restore(&mut self, record: &Record) {
+        if let Some(added) = &mut self.added {
+            added.restore(record);
+        }
+    }
+
+    /// Requests the topics that earlier workers have added.
+    pub(super) async fn load_added(&mut self, client: &mut Client<Tokio>) -> Result<(), JobError> {
+        if let Some(added) = &mut self.added {
+            self.topics.extend(added.load(client).await?);
+        }
+        Ok(())
+    }
+
+    /// Fails if a topic could not be added only because the broker was unavailable. The processor
+    /// has then acted on a rejection that would not last, so nothing may be committed.
+    pub(super) fn check_available(&self) -> Result<(), JobError> {
+        let failure = self.added.as_ref().and_then(|added| added.failure.clone());
+        failure.map_or(Ok(()), Err)
     }
 
     /// Gives all detached topics the partition count of the topic `name` of `outer`, in which their
@@ -217,13 +281,17 @@ impl Outputs {
             .sum()
     }
 
-    /// Requests the current partitions and limits of the state topic and of `names`.
+    /// Requests the current partitions and limits of the state topic, of `names`, and of some of
+    /// the added topics.
     pub(super) async fn refresh(
         &mut self,
         client: &mut Client<Tokio>,
         names: &[String],
     ) -> Result<(), JobError> {
         for name in names.iter().map(String::as_str).chain([&*self.state_topic]) {
+            if self.has_records(name).is_some() {
+                continue;
+            }
             let missing = || {
                 JobError::NotFound(format!(
                     "topic {name} does not exist; if it was a view or its name starts with \
@@ -233,41 +301,18 @@ impl Outputs {
             let topic = find(client, name).await?.ok_or_else(missing)?;
 
             let configs = client.configs(name).await?;
-            let text = |key| {
-                let entry = configs.iter().find(|entry| entry.name == key);
-                entry
-                    .and_then(|entry| entry.value.as_deref())
-                    .unwrap_or_default()
-            };
-            // The limits on timestamps apply only if the broker does not replace them.
-            let timestamp_limit_ms = |key| match text("message.timestamp.type") {
-                "CreateTime" => text(key).parse().unwrap_or(i64::MAX),
-                _ => i64::MAX,
-            };
-            let message_bytes_max = text("max.message.bytes")
-                .parse()
-                .unwrap_or(DEFAULT_BATCH_BYTES);
-
             let output = OutputTopic {
-                id: topic.id,
-                partitions: topic.partitions.len() as i32,
                 is_unused: is_unused(&topic),
-                bytes_max: message_bytes_max.min(BUFFER_BYTES),
-                has_unlimited_retention: RETENTION.iter().all(|(key, value)| text(key) == *value),
-                cleanup_policy: text("cleanup.policy").to_owned(),
-                timestamp_before_max_ms: timestamp_limit_ms("message.timestamp.before.max.ms"),
-                timestamp_after_max_ms: timestamp_limit_ms("message.timestamp.after.max.ms"),
+                ..OutputTopic::new(topic.id, topic.partitions.len(), &configs)
             };
+            self.topic_ids.insert(name.to_owned(), topic.id);
             self.topics.insert(topic.name, output);
         }
-        Ok(())
-    }
 
-    pub(super) fn topic_ids(&self) -> BTreeMap<String, Uuid> {
-        self.topics
-            .iter()
-            .map(|(name, topic)| (name.to_string(), topic.id))
-            .collect()
+        if let Some(added) = &mut self.added {
+            added.refresh(client, &mut self.topics).await?;
+        }
+        Ok(())
     }
 
     /// Checks that a topic which was created for the job still has all its records.
@@ -296,13 +341,11 @@ impl Outputs {
         }
     }
 
-    /// Returns a batch size that all topics accept: half of the smallest limit.
-    pub(super) fn batch_bytes_max(&self) -> usize {
-        self.topics
-            .values()
-            .map(|topic| topic.bytes_max)
-            .fold(DEFAULT_BATCH_BYTES, usize::min)
-            / 2
+    /// Sets and returns a batch size that all current topics accept: half of the smallest limit.
+    pub(super) fn choose_batch_bytes(&mut self) -> usize {
+        let limits = self.topics.values().map(|topic| topic.bytes_max);
+        self.batch_bytes = limits.fold(DEFAULT_BATCH_BYTES, usize::min) / 2;
+        self.batch_bytes
     }
 
     /// Checks that a topic would accept a record.
@@ -314,7 +357,10 @@ impl Outputs {
         let bytes = Self::size_bytes(record);
         let allowed_skew_ms = -topic.timestamp_before_max_ms..=topic.timestamp_after_max_ms;
 
-        if record.timestamp > 0 && !allowed_skew_ms.contains(&(record.timestamp - now_ms())) {
+        if let Some(rejection) = &topic.rejection {
+            Err(OutputError::NotAdded(rejection.clone()))
+        } else if record.timestamp > 0 && !allowed_skew_ms.contains(&(record.timestamp - now_ms()))
+        {
             Err(OutputError::Timestamp {
                 topic: name.to_owned(),
                 timestamp_ms: record.timestamp,
@@ -401,6 +447,11 @@ impl Outputs {
             && let Some(topic) = self.topics.get_mut(&name)
         {
             topic.is_unused = false;
+            if let Some(added) = &mut self.added
+                && let Some(claim) = added.note_first_record(&name)
+            {
+                self.push_uncounted(&Arc::clone(&self.state_topic), 0, claim);
+            }
         }
         self.bytes += Self::size_bytes(&record);
         self.records.push(PendingRecord {
@@ -442,6 +493,16 @@ impl Outputs {
         producer: &mut TransactionalProducer,
         checkpoint: Record,
     ) -> Result<i64, Error> {
+        if let Some(added) = &mut self.added
+            && !added.new_claims.is_empty()
+        {
+            producer.begin()?;
+            for claim in added.new_claims.drain(..) {
+                let _delivery = producer.send(&self.state_topic, Some(0), claim).await?;
+            }
+            producer.commit().await?;
+        }
+
         producer.begin()?;
         self.bytes = 0;
         for PendingRecord {

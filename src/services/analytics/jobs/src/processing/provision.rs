@@ -6,12 +6,10 @@
 //! external output, and the topic with a view's rows. Its other outputs are created if they are
 //! missing, and outlive the job.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use tailwater_analytics_api::{
-    CdcSpec, JobKind, JobOutput, JobSpec, PipelineOutput, STATE_TOPIC_PREFIX,
-};
+use tailwater_analytics_api::{JobKind, JobOutput, JobSpec, PipelineOutput, STATE_TOPIC_PREFIX};
 use tailwater_client::{
     Client, Config, ErrorCode, NewTopic, Producer, ProducerConfig, Record, Tokio,
     TransactionConfig, TransactionalProducer,
@@ -21,6 +19,7 @@ use tailwater_service::{ServiceError, create_state_topic};
 use tailwater_source::{SourceError, TopicSnapshot};
 use uuid::Uuid;
 
+use super::output_topic::RECORD_BYTES_MAX;
 use super::{ProcessorLimits, buffer};
 use crate::dead_letters::TRANSACTION_TIMEOUT;
 use crate::job_type::connect;
@@ -152,7 +151,7 @@ pub(crate) async fn create_outputs(
             PipelineOutput::Topic(name) => vec![name.clone()],
             _ => Vec::new(),
         },
-        JobOutput::Cdc(_) => spec.written_topics(),
+        JobOutput::Cdc(_) => return create_capture_topics(client, spec).await,
         _ => Vec::new(),
     };
 
@@ -167,37 +166,80 @@ pub(crate) async fn create_outputs(
     Ok(())
 }
 
+/// Returns the settings of a new topic for a captured table.
+pub(super) fn capture_topic(name: &str) -> NewTopic {
+    // Compression makes a record slightly larger if its bytes are random.
+    let message_bytes_max = RECORD_BYTES_MAX + RECORD_BYTES_MAX / 64;
+    NewTopic {
+        name: name.to_owned(),
+        partitions: Some(1),
+        replicas: None,
+        configs: vec![
+            ("cleanup.policy".to_owned(), "delete".to_owned()),
+            (
+                "max.message.bytes".to_owned(),
+                message_bytes_max.to_string(),
+            ),
+        ],
+    }
+}
+
+/// Creates the missing topics of the tables that a capture names.
+async fn create_capture_topics(client: &mut Client<Tokio>, spec: &JobSpec) -> Result<(), JobError> {
+    for name in &spec.written_topics() {
+        if find(client, name).await?.is_none()
+            && let Err(error) = client.create_topic(&capture_topic(name), false).await
+            && error.error_code() != Some(ErrorCode::TopicAlreadyExists)
+        {
+            return Err(ServiceError::from(error).into());
+        }
+    }
+    Ok(())
+}
+
 /// Checks the topics that a new or changed CDC job begins to write. They must have no records,
-/// which could be rows that the database no longer has. The exception is a table for which a new
-/// snapshot is requested, since the snapshot first deletes the earlier rows.
+/// which could be rows that the database no longer has. The exceptions are a job without snapshots,
+/// and a table for which a new snapshot is requested, since that replaces the earlier rows.
+///
+/// The worker checks each topic again when it adds it. This check only tells the user at once.
 pub(crate) async fn check_unused(
     client: &mut Client<Tokio>,
     spec: &JobSpec,
     old: Option<&JobSpec>,
 ) -> Result<(), JobError> {
-    let mut exempt = old.map(JobSpec::written_topics).unwrap_or_default();
-    if let JobOutput::Cdc(capture) = &spec.output
-        && let Some(JobOutput::Cdc(old_capture)) = old.map(|old| &old.output)
-    {
-        for table in &capture.tables {
-            // A request for a snapshot raises the table's number in `snapshots`.
-            if capture.snapshots.get(table) > old_capture.snapshots.get(table) {
-                let name = CdcSpec::topic(&spec.name, table);
-                check_replaceable(client, &name, table).await?;
-                exempt.push(name);
-            }
+    let (Some(capture), Some(rules)) = (spec.capture(), spec.table_rules()) else {
+        return Ok(());
+    };
+    if capture.skip_snapshot {
+        return Ok(());
+    }
+
+    // Find the topics of the named tables that are new to the job.
+    let old_rules = old.and_then(JobSpec::table_rules);
+    let old_topics = old.map(JobSpec::written_topics).unwrap_or_default();
+    let mut names = BTreeSet::new();
+    for table in rules.named_tables() {
+        let was_selected = old_rules.as_ref().is_some_and(|old| old.selects(table));
+        let is_requested = old
+            .and_then(JobSpec::capture)
+            .is_some_and(|old| capture.snapshot_requests(table) > old.snapshot_requests(table));
+        let topic = rules.topic(table);
+        if !was_selected && !is_requested && !old_topics.contains(&topic) {
+            names.insert(topic);
         }
+    }
+    if old.is_none() && capture.has_table_patterns() {
+        let cluster = Box::pin(client.describe(None)).await?;
+        let existing = cluster.topics.keys().map(ToString::to_string);
+        names.extend(existing.filter(|topic| rules.is_topic_of_selected_table(topic)));
     }
 
     let remedy = if old.is_some() {
         "add the table with `tailwater cdc snapshot`, which replaces them"
     } else {
-        "delete it, or give the job another name"
+        "delete it, or give the job another name. To continue it, use --skip-snapshot"
     };
-    for name in &spec.written_topics() {
-        if exempt.contains(name) {
-            continue;
-        }
+    for name in &names {
         require(client, name, &[Describe]).await?;
         if let Some(topic) = find(client, name).await?
             && !is_unused(&topic)
@@ -209,29 +251,6 @@ pub(crate) async fn check_unused(
         }
     }
     Ok(())
-}
-
-/// Checks that a new snapshot of `table` can delete the rows in the topic `name` with a TRUNCATE.
-async fn check_replaceable(
-    client: &mut Client<Tokio>,
-    name: &str,
-    table: &str,
-) -> Result<(), JobError> {
-    require(client, name, &[DescribeConfigs]).await?;
-    let topic = match find(client, name).await? {
-        Some(topic) if !is_unused(&topic) => topic,
-        _ => return Ok(()),
-    };
-
-    let mut policies = client
-        .topic_config_values(&[name], "cleanup.policy")
-        .await?;
-    let policy = policies.remove(name).unwrap_or_default();
-    super::outputs::check_truncate(name, topic.partitions.len() > 1, &policy).map_err(|reason| {
-        JobError::Invalid(format!(
-            "a new snapshot of {table} cannot replace its rows: {reason}"
-        ))
-    })
 }
 
 /// Creates a compacted topic, or adopts one that was never written to. Returns its ID.
@@ -293,7 +312,7 @@ async fn create_buffer(
 }
 
 /// Waits until a topic that was just created is visible, and returns its ID.
-async fn created_id(client: &mut Client<Tokio>, name: &str) -> Result<Uuid, JobError> {
+pub(super) async fn created_id(client: &mut Client<Tokio>, name: &str) -> Result<Uuid, JobError> {
     for _ in 0..PROPAGATION_POLLS_MAX {
         match find(client, name).await? {
             Some(topic) => return Ok(topic.id),

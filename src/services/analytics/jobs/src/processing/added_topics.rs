@@ -1,0 +1,246 @@
+//! The output topics that a processor adds while it runs, such as those of a capture's tables.
+//!
+//! A job *claims* a topic before it writes there: it stores the topic's ID in its state topic, in a
+//! transaction of its own. A later worker can therefore tell the job's own records, even aborted
+//! ones, from those of another writer.
+//!
+//! A job can have thousands of these topics. A commit costs only the claims that have changed, and
+//! a refresh asks about a fixed number of topics.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tailwater_client::{Client, Config, ErrorCode, Record, Tokio};
+use tailwater_security::Operation::{DescribeConfigs, Write};
+use uuid::Uuid;
+
+use super::output_topic::{DEFAULT_BATCH_BYTES, OutputTopic};
+use super::provision::{capture_topic, created_id, find, is_unused};
+use crate::JobError;
+use crate::job_type::connect;
+use crate::validation::{is_internal, is_valid_topic_name, require};
+
+/// The limit on the topics that one worker adds.
+const TOPICS_MAX: usize = 10_000;
+/// The number of topics whose settings one refresh requests.
+const REFRESHED_TOPICS_MAX: usize = 64;
+const CLAIM_KEY_PREFIX: &str = "output/";
+
+/// The reason why a job cannot write to a topic that it has asked for.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum AddTopicError {
+    /// The name is too long, or is that of an internal topic.
+    #[error("{0} is not a valid name for an output topic")]
+    InvalidName(String),
+    /// The job has too many topics.
+    #[error("a job can write to {TOPICS_MAX} topics")]
+    TooMany,
+    /// Another job or client has written to the topic.
+    #[error("topic {0} has been written to, so it may have rows that the table no longer has")]
+    Used(String),
+    /// The topic would reject the job's batches.
+    #[error("topic {0} needs a max.message.bytes of at least {DEFAULT_BATCH_BYTES}")]
+    SmallBatches(String),
+    /// The broker denies the topic, for example because of an ACL or a quota.
+    #[error("{0}")]
+    Denied(String),
+    /// The broker does not respond. The next commit fails, and the job starts again.
+    #[error("{0}")]
+    Unavailable(JobError),
+}
+
+impl From<JobError> for AddTopicError {
+    fn from(error: JobError) -> Self {
+        match error {
+            JobError::Forbidden(reason) => Self::Denied(reason),
+            other => Self::Unavailable(other),
+        }
+    }
+}
+
+/// The value of a claim's record.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Claim {
+    id: Uuid,
+    /// Whether the topic has committed records, or had any when it was claimed.
+    has_records: bool,
+}
+
+impl Claim {
+    fn record(self, topic: &str) -> Record {
+        let json = serde_json::to_vec(&self).expect("a claim is valid JSON");
+        Record::new(json).with_key(format!("{CLAIM_KEY_PREFIX}{topic}"))
+    }
+}
+
+/// The claims of a job, and the connection by which it adds topics.
+pub(super) struct AddedTopics {
+    kafka: Config,
+    client: Option<Box<Client<Tokio>>>,
+    claims: BTreeMap<Arc<str>, Claim>,
+    /// The records to commit before the next results.
+    pub(super) new_claims: Vec<Record>,
+    /// The topics that this worker has added. The first ones are refreshed next.
+    in_use: VecDeque<Arc<str>>,
+    /// The error that the next commit returns.
+    pub(super) failure: Option<JobError>,
+}
+
+impl AddedTopics {
+    pub(super) fn new(kafka: &Config) -> Self {
+        Self {
+            kafka: Config {
+                reads_uncommitted: true,
+                ..kafka.clone()
+            },
+            client: None,
+            claims: BTreeMap::new(),
+            new_claims: Vec::new(),
+            in_use: VecDeque::new(),
+            failure: None,
+        }
+    }
+
+    /// Applies a record of the state topic, if it is a claim.
+    pub(super) fn restore(&mut self, record: &Record) {
+        let key = String::from_utf8_lossy(record.key.as_deref().unwrap_or_default());
+        let Some(topic) = key.strip_prefix(CLAIM_KEY_PREFIX) else {
+            return;
+        };
+        match serde_json::from_slice(record.value.as_deref().unwrap_or_default()) {
+            Ok(claim) => self.claims.insert(topic.into(), claim),
+            Err(_) => self.claims.remove(topic),
+        };
+    }
+
+    /// Returns the claimed topics that still exist, and gives up the claims of the others.
+    pub(super) async fn load(
+        &mut self,
+        client: &mut Client<Tokio>,
+    ) -> Result<BTreeMap<Arc<str>, OutputTopic>, JobError> {
+        let names = Vec::from_iter(self.claims.keys().cloned());
+        let mut topics = BTreeMap::new();
+        for (name, found) in OutputTopic::load_all(client, &names).await? {
+            let claim = self.claims[&name];
+            match found {
+                Ok(Some(mut topic)) if topic.id == claim.id => {
+                    topic.is_unused = !claim.has_records;
+                    topics.insert(name, topic);
+                }
+                Ok(_) => {
+                    self.claims.remove(&name);
+                    self.new_claims.push(Record {
+                        key: Some(format!("{CLAIM_KEY_PREFIX}{name}").into()),
+                        ..Record::default()
+                    });
+                }
+                // The job has lost a permission. Adding the topic reports that.
+                Err(_) => {}
+            }
+        }
+        Ok(topics)
+    }
+
+    /// Counts a topic as one of this worker's, which are refreshed in turn.
+    pub(super) fn start_using(&mut self, name: Arc<str>) -> Result<(), AddTopicError> {
+        if self.in_use.len() >= TOPICS_MAX {
+            return Err(AddTopicError::TooMany);
+        }
+        self.in_use.push_back(name);
+        Ok(())
+    }
+
+    /// Creates a topic if it is missing, and claims it.
+    pub(super) async fn claim(
+        &mut self,
+        name: &str,
+        may_have_records: bool,
+    ) -> Result<OutputTopic, AddTopicError> {
+        if let Some(error) = &self.failure {
+            return Err(AddTopicError::Unavailable(error.clone()));
+        } else if !is_valid_topic_name(name) || is_internal(name) {
+            return Err(AddTopicError::InvalidName(name.to_owned()));
+        } else if self.in_use.len() >= TOPICS_MAX {
+            return Err(AddTopicError::TooMany);
+        }
+
+        let client = match &mut self.client {
+            Some(client) => client,
+            missing => missing.insert(Box::new(connect(&self.kafka).await?)),
+        };
+        require(client, name, &[Write, DescribeConfigs]).await?;
+        let is_used = if let Some(existing) = find(client, name).await? {
+            !is_unused(&existing)
+        } else {
+            create(client, name).await?;
+            false
+        };
+
+        let mut topic = OutputTopic::load(client, name).await?;
+        let claim = match self.claims.get(name) {
+            Some(claim) if claim.id == topic.id => *claim,
+            _ if is_used && !may_have_records => return Err(AddTopicError::Used(name.to_owned())),
+            _ => Claim {
+                id: topic.id,
+                has_records: is_used,
+            },
+        };
+        self.claims.insert(name.into(), claim);
+        self.new_claims.push(claim.record(name));
+        topic.is_unused = !claim.has_records;
+        Ok(topic)
+    }
+
+    /// Returns whether a topic has records, or `None` if it is not claimed.
+    pub(super) fn has_records(&self, name: &str) -> Option<bool> {
+        Some(self.claims.get(name)?.has_records)
+    }
+
+    /// Notes a topic's first record. Returns the record to commit with it, if the topic is claimed.
+    pub(super) fn note_first_record(&mut self, name: &str) -> Option<Record> {
+        let claim = self.claims.get_mut(name)?;
+        claim.has_records = true;
+        Some(claim.record(name))
+    }
+
+    /// Requests the current settings of the next few topics.
+    ///
+    /// # Errors
+    /// One of them has been deleted, or the job has lost a permission. The next worker finds out
+    /// what that means for the processor when it adds the topic again.
+    pub(super) async fn refresh(
+        &mut self,
+        client: &mut Client<Tokio>,
+        topics: &mut BTreeMap<Arc<str>, OutputTopic>,
+    ) -> Result<(), JobError> {
+        let count = self.in_use.len().min(REFRESHED_TOPICS_MAX);
+        let names = Vec::from_iter(self.in_use.iter().take(count).cloned());
+        self.in_use.rotate_left(count);
+
+        for (name, found) in OutputTopic::load_all(client, &names).await? {
+            let claim = self.claims[&name];
+            let Some(mut topic) = found?.filter(|topic| topic.id == claim.id) else {
+                return Err(JobError::Unavailable(format!("topic {name} was deleted")));
+            };
+            topic.is_unused = !claim.has_records;
+            topic.is_added = true;
+            topics.insert(name, topic);
+        }
+        Ok(())
+    }
+}
+
+/// Creates a topic, and waits until it is visible.
+async fn create(client: &mut Client<Tokio>, name: &str) -> Result<(), AddTopicError> {
+    match client.create_topic(&capture_topic(name), false).await {
+        Ok(()) => {}
+        Err(error) if error.error_code() == Some(ErrorCode::TopicAlreadyExists) => {}
+        Err(error) if error.error_code().is_some() && !error.is_retriable() => {
+            return Err(AddTopicError::Denied(error.to_string()));
+        }
+        Err(error) => return Err(JobError::from(error).into()),
+    }
+    created_id(client, name).await?;
+    Ok(())
+}
