@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use integer_encoding::VarInt as _;
 use serde_json::{Value, json};
 
+use crate::format::{CONNECT_DATE, CONNECT_TIME, CONNECT_TIMESTAMP};
 use crate::schema::{DECIMAL, Datum, PRECISION, Schema, Type};
 
 /// The converter's precision of a decimal that declares none.
@@ -51,6 +52,12 @@ pub(crate) fn schema(from: &Schema, defined: &mut BTreeSet<String>) -> Value {
             defined,
         ),
     };
+    match from.name.as_deref() {
+        Some(CONNECT_DATE) => avro["logicalType"] = "date".into(),
+        Some(CONNECT_TIME) => avro["logicalType"] = "time-millis".into(),
+        Some(CONNECT_TIMESTAMP) => avro["logicalType"] = "timestamp-millis".into(),
+        _ => {}
+    }
     if let Some(properties) = avro.as_object_mut() {
         properties.extend(
             from.name

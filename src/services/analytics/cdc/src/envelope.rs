@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use tailwater_analytics_api::ChangeEncoding;
+use tailwater_analytics_api::{CdcSpec, ChangeEncoding, ChangeOperation, TableRoute};
 use tailwater_client::{Header, Record};
 use tailwater_jobs::JobError;
 use tailwater_schema::{RegistryClient, RegistryError, SchemaSource, SchemaType};
 
+use crate::format::{FormatError, RowFormat, Unwrapper};
 use crate::json::JsonSchema;
 use crate::schema::{Datum, ENUM, Schema, Type};
 use crate::{Result, avro, json};
@@ -50,6 +51,19 @@ pub(crate) enum Change<R> {
     Update(Option<R>, R),
     Delete(R),
     Truncate,
+}
+
+impl<R> Change<R> {
+    /// Returns the kind of a logged change, or `None` for a row of a snapshot.
+    fn operation(&self) -> Option<ChangeOperation> {
+        match self {
+            Self::Read(_) => None,
+            Self::Insert(_) => Some(ChangeOperation::Insert),
+            Self::Update(..) => Some(ChangeOperation::Update),
+            Self::Delete(_) => Some(ChangeOperation::Delete),
+            Self::Truncate => Some(ChangeOperation::Truncate),
+        }
+    }
 }
 
 /// The serializer of one schema.
@@ -123,12 +137,60 @@ impl Format {
     }
 }
 
+/// Returns the schema of an envelope whose rows have the schema `row`.
+fn envelope_schema(name: &str, row: &Schema, source: &Schema) -> Schema {
+    let transaction = Type::of_fields([
+        ("id", Type::String.required()),
+        ("total_order", Type::Int64.required()),
+        ("data_collection_order", Type::Int64.required()),
+    ]);
+    let transaction = transaction.named("event.block").optional(true);
+    let envelope = Type::of_fields([
+        ("before", row.clone()),
+        ("after", row.clone()),
+        ("source", source.clone()),
+        ("transaction", transaction),
+        ("op", Type::String.required()),
+        ("ts_ms", Type::Int64.optional()),
+        ("ts_us", Type::Int64.optional()),
+        ("ts_ns", Type::Int64.optional()),
+    ]);
+    Schema {
+        version: Some(2),
+        ..envelope.named(name)
+    }
+}
+
+/// What one envelope says, apart from its source and its time.
+struct Event<'a> {
+    op: &'static str,
+    before: Option<Row<'a>>,
+    after: Option<Row<'a>>,
+    headers: Vec<Header>,
+}
+
+impl<'a> Event<'a> {
+    fn new(op: &'static str, before: Option<Row<'a>>, after: Option<Row<'a>>) -> Self {
+        Self {
+            op,
+            before,
+            after,
+            headers: Vec::new(),
+        }
+    }
+}
+
 /// The encoder of a table with one set of columns.
 pub(crate) struct TableEncoder {
-    key_columns: Vec<usize>,
-    /// `None` if the table has no key.
+    rows: RowFormat,
+    /// The values that a route adds to each key.
+    key_suffix: Vec<String>,
+    /// `None` if the records have no key.
     key: Option<Converter>,
     value: Converter,
+    unwrapper: Option<Unwrapper>,
+    skipped_operations: Vec<ChangeOperation>,
+    has_tombstones: bool,
 }
 
 impl TableEncoder {
@@ -138,131 +200,300 @@ impl TableEncoder {
         key_columns: Vec<usize>,
         format: &Format,
     ) -> Result<Self> {
-        let named = |kind: Type, suffix, version| Schema {
-            version,
-            ..kind.named(&format!("{topic}.{suffix}"))
+        let route = TableRoute {
+            topic: topic.to_owned(),
+            schema_prefix: topic.to_owned(),
+            key_fields: Vec::new(),
         };
-        let key = named(
-            Type::Struct(
-                key_columns
-                    .iter()
-                    .map(|index| columns[*index].clone())
-                    .collect(),
-            ),
-            "Key",
-            None,
-        );
-        let row = named(Type::Struct(columns), "Value", None).optional(true);
-        let transaction = Type::of_fields([
-            ("id", Type::String.required()),
-            ("total_order", Type::Int64.required()),
-            ("data_collection_order", Type::Int64.required()),
-        ]);
-        let envelope = Type::of_fields([
-            ("before", row.clone()),
-            ("after", row),
-            ("source", format.source.clone()),
-            (
-                "transaction",
-                transaction.named("event.block").optional(true),
-            ),
-            ("op", Type::String.required()),
-            ("ts_ms", Type::Int64.optional()),
-            ("ts_us", Type::Int64.optional()),
-            ("ts_ns", Type::Int64.optional()),
-        ]);
-        Ok(Self {
-            key: (!key_columns.is_empty())
-                .then(|| Converter::new(key, &format!("{topic}-key"), format))
-                .transpose()?,
-            value: Converter::new(
-                named(envelope, "Envelope", Some(2)),
-                &format!("{topic}-value"),
-                format,
-            )?,
-            key_columns,
-        })
-    }
-
-    fn key_of<'a>(&self, row: &Row<'a>) -> Datum<'a> {
-        Datum::List(
-            self.key_columns
-                .iter()
-                .map(|index| row[*index].clone())
-                .collect(),
+        let cdc = serde_json::from_str(r#"{"tables": []}"#).expect("these settings are valid");
+        Self::build(
+            route,
+            RowFormat::unchanged(columns, key_columns),
+            &cdc,
+            format,
         )
     }
 
-    fn header(&self, name: &'static str, row: &Row<'_>) -> Vec<Header> {
-        let mut value = Vec::new();
-        if let Some(key) = &self.key {
-            json::write(&key.schema, &self.key_of(row), &mut value);
-        }
-        vec![Header {
-            key: name.into(),
-            value: Some(value.into()),
-        }]
-    }
-
-    /// Returns the records of a change. With `only_removals`, it omits those that add or replace a
-    /// row.
     pub(crate) fn records<'a>(
         &self,
         change: Change<Row<'a>>,
         source: &Datum<'a>,
         only_removals: bool,
     ) -> Vec<Record> {
-        let mut records = Vec::new();
-        let now_ms = tailwater_client::now_ms();
-        let mut add =
-            |op: &'static str, before: Option<Row<'a>>, after: Option<Row<'a>>, headers| {
-                if only_removals && after.is_some() {
-                    return;
-                }
-                let key = self
-                    .key
-                    .as_ref()
-                    .zip(after.as_ref().or(before.as_ref()))
-                    .map(|(key, row)| key.encode(&self.key_of(row)));
-                let [before, after] =
-                    [before, after].map(|row| row.map_or(Datum::Null, Datum::List));
-                let [millis, micros, nanos] =
-                    [1, 1_000, 1_000_000].map(|units_per_ms| Datum::Integer(now_ms * units_per_ms));
-                let value = self.value.encode(&Datum::List(vec![
-                    before,
-                    after,
-                    source.clone(),
-                    Datum::Null,
-                    op.into(),
-                    millis,
-                    micros,
-                    nanos,
-                ]));
-                let record = Record {
-                    key,
-                    headers,
-                    timestamp: now_ms,
-                    ..Record::default()
-                };
-                let tombstone = (op == "d").then(|| record.clone());
-                records.push(Record {
-                    value: Some(value),
-                    ..record
-                });
-                records.extend(tombstone);
-            };
-        match change {
-            Change::Read(row) => add("r", None, Some(row), Vec::new()),
-            Change::Insert(row) => add("c", None, Some(row), Vec::new()),
-            Change::Update(Some(old), new) if self.key_of(&old) != self.key_of(&new) => {
-                let old_key = self.header("__debezium.oldkey", &old);
-                add("d", Some(old), None, self.header("__debezium.newkey", &new));
-                add("c", None, Some(new), old_key);
-            }
-            Change::Update(old, new) => add("u", old, Some(new), Vec::new()),
-            Change::Delete(row) => add("d", Some(row), None, Vec::new()),
-            Change::Truncate => add("t", None, None, Vec::new()),
+        let is_removal = matches!(change, Change::Delete(_) | Change::Truncate);
+        let mut records = self.encode(change, source).unwrap_or_default();
+        if only_removals && !is_removal {
+            records.pop();
         }
         records
+    }
+
+    /// Builds the schemas of a table's records, and registers them if they are Avro.
+    ///
+    /// # Errors
+    /// [`JobError::Fatal`] if the table's records can have no such schemas, and another error if
+    /// the registry is unavailable.
+    pub(crate) fn build(
+        route: TableRoute,
+        rows: RowFormat,
+        cdc: &CdcSpec,
+        format: &Format,
+    ) -> Result<Self> {
+        let name = |suffix| format!("{}.{suffix}", route.schema_prefix);
+        let unversioned = |fields, suffix| Schema {
+            version: None,
+            ..Type::Struct(fields).named(&name(suffix))
+        };
+        let fatal = |error: FormatError| JobError::Fatal(error.to_string());
+
+        let row = unversioned(rows.fields.clone(), "Value").optional(true);
+        let mut value = envelope_schema(&name("Envelope"), &row, &format.source);
+        let mut unwrapper = None;
+        if let Some(settings) = &cdc.unwrap {
+            let created = Unwrapper::new(settings, &value).map_err(fatal)?;
+            value = created.schema(row).map_err(fatal)?;
+            unwrapper = Some(created);
+        }
+
+        let mut key = None;
+        if !rows.key.is_empty() {
+            let mut fields = Vec::from_iter(rows.key.iter().map(|at| rows.fields[*at].clone()));
+            for (field, _) in &route.key_fields {
+                fields.push((field.clone(), Type::String.required()));
+            }
+            let subject = format!("{}-key", route.topic);
+            key = Some(Converter::new(
+                unversioned(fields, "Key"),
+                &subject,
+                format,
+            )?);
+        }
+
+        let wants_tombstones = cdc.tombstones.unwrap_or(true);
+        Ok(Self {
+            rows,
+            key,
+            value: Converter::new(value, &format!("{}-value", route.topic), format)?,
+            key_suffix: Vec::from_iter(route.key_fields.into_iter().map(|(_, value)| value)),
+            has_tombstones: unwrapper.as_ref().map_or(wants_tombstones, |unwrapper| {
+                unwrapper.has_tombstones(wants_tombstones)
+            }),
+            unwrapper,
+            skipped_operations: cdc.skip_operations.clone(),
+        })
+    }
+
+    fn key_of<'a>(&'a self, row: &Row<'a>) -> Datum<'a> {
+        let columns = self.rows.key.iter().map(|index| row[*index].clone());
+        let suffix = self.key_suffix.iter().map(|value| value.as_str().into());
+        Datum::List(columns.chain(suffix).collect())
+    }
+
+    /// Returns a header with the key of `row` as JSON.
+    fn key_header(&self, name: &'static str, row: &Row<'_>) -> Header {
+        let mut value = Vec::new();
+        if let Some(key) = &self.key {
+            json::write(&key.schema, &self.key_of(row), &mut value);
+        }
+        Header {
+            key: name.into(),
+            value: Some(value.into()),
+        }
+    }
+
+    /// Returns the records of a change, whose rows have all of the table's columns. There are none
+    /// if the settings leave out such a change.
+    ///
+    /// # Errors
+    /// The reason why one of its values cannot be converted.
+    pub(crate) fn encode<'a>(
+        &self,
+        change: Change<Row<'a>>,
+        source: &Datum<'a>,
+    ) -> Result<Vec<Record>, String> {
+        let mut records = Vec::new();
+        let is_skipped = |operation| self.skipped_operations.contains(&operation);
+        if change.operation().is_some_and(is_skipped) {
+            return Ok(records);
+        }
+
+        let convert = |row| self.rows.apply(row);
+        let event = match change {
+            Change::Read(row) => Event::new("r", None, Some(convert(row)?)),
+            Change::Insert(row) => Event::new("c", None, Some(convert(row)?)),
+            Change::Update(None, new) => Event::new("u", None, Some(convert(new)?)),
+            Change::Update(Some(old), new) => {
+                let old = convert(old)?;
+                let new = convert(new)?;
+                if self.key_of(&old) == self.key_of(&new) {
+                    Event::new("u", Some(old), Some(new))
+                } else {
+                    // The row with the old key is deleted, and one with the new key is created.
+                    let old_key = self.key_header("__debezium.oldkey", &old);
+                    let delete = Event {
+                        headers: vec![self.key_header("__debezium.newkey", &new)],
+                        ..Event::new("d", Some(old), None)
+                    };
+                    self.add_records(delete, source, &mut records);
+                    Event {
+                        headers: vec![old_key],
+                        ..Event::new("c", None, Some(new))
+                    }
+                }
+            }
+            Change::Delete(row) => Event::new("d", Some(convert(row)?), None),
+            Change::Truncate if self.unwrapper.is_some() => return Ok(records),
+            Change::Truncate => Event::new("t", None, None),
+        };
+        self.add_records(event, source, &mut records);
+        Ok(records)
+    }
+
+    /// Adds the record of an event, and the tombstone of a delete.
+    fn add_records<'a>(&self, event: Event<'a>, source: &Datum<'a>, records: &mut Vec<Record>) {
+        let now_ms = tailwater_client::now_ms();
+        let mut record = Record {
+            headers: event.headers,
+            timestamp: now_ms,
+            ..Record::default()
+        };
+        if let Some(key) = &self.key
+            && let Some(row) = event.after.as_ref().or(event.before.as_ref())
+        {
+            record.key = Some(key.encode(&self.key_of(row)));
+        }
+
+        let envelope = Datum::List(vec![
+            event.before.map_or(Datum::Null, Datum::List),
+            event.after.map_or(Datum::Null, Datum::List),
+            source.clone(),
+            Datum::Null,
+            event.op.into(),
+            Datum::Integer(now_ms),
+            Datum::Integer(now_ms * 1_000),
+            Datum::Integer(now_ms * 1_000_000),
+        ]);
+        let is_delete = event.op == "d";
+        let value = match &self.unwrapper {
+            None => Some(envelope),
+            Some(unwrapper) => {
+                record.headers.extend(unwrapper.headers(&envelope));
+                (!is_delete || unwrapper.rewrites_deletes()).then(|| unwrapper.value(envelope))
+            }
+        };
+
+        let tombstone = (is_delete && self.has_tombstones).then(|| record.clone());
+        if let Some(value) = value {
+            record.value = Some(self.value.encode(&value));
+            records.push(record);
+        }
+        records.extend(tombstone);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+    use tailwater_analytics_api::TableRules;
+    use tailwater_jobs::Secrets;
+
+    use super::*;
+    use crate::format::ColumnSettings;
+
+    fn row(id: i64, name: &str) -> Row<'_> {
+        vec![Datum::Integer(id), name.into()]
+    }
+
+    /// Returns the key, the value and the headers of each record of a change in the table
+    /// `s.t (id, name)`.
+    fn encode(mut spec: Value, change: Change<Row<'_>>) -> Vec<Value> {
+        spec["tables"] = json!(["s.t"]);
+        let cdc: CdcSpec = serde_json::from_value(spec).unwrap();
+        let format = Format {
+            encoding: ChangeEncoding::SchemalessJson,
+            registry: None,
+            source: Type::of_fields([("lsn", Type::Int64.required())]).named("Source"),
+        };
+        let columns = vec![
+            ("id".to_owned(), Type::Int64.required()),
+            ("name".to_owned(), Type::String.required()),
+        ];
+        let settings = ColumnSettings::new(&cdc, &Secrets::default()).unwrap();
+        let rows = RowFormat::new(&settings, "s.t", columns, vec![0]).unwrap();
+        let route = TableRules::new("job", &cdc).unwrap().route("s.t");
+        let encoder = TableEncoder::build(route, rows, &cdc, &format).unwrap();
+
+        let parse = |bytes: &Option<Bytes>| -> Value {
+            serde_json::from_slice(bytes.as_deref().unwrap_or(b"null")).unwrap()
+        };
+        let describe = |record: &Record| {
+            let headers =
+                Value::from_iter(record.headers.iter().map(|header| parse(&header.value)));
+            json!([parse(&record.key), parse(&record.value), headers])
+        };
+        let source = Datum::List(vec![Datum::Integer(99)]);
+        let records = encoder.encode(change, &source).unwrap();
+        records.iter().map(describe).collect()
+    }
+
+    #[test]
+    fn excluded_column_is_in_no_part_of_a_record() {
+        let change = Change::Update(Some(row(1, "secret")), row(2, "secret"));
+        let records = encode(json!({"exclude_columns": ["*.name"]}), change);
+
+        assert_eq!(records.len(), 3);
+        assert!(!json!(records).to_string().contains("secret"));
+    }
+
+    #[test]
+    fn change_of_a_chosen_key_deletes_the_old_one() {
+        let spec = json!({"key_columns": ["*.name"], "tombstones": false});
+        let records = encode(spec, Change::Update(Some(row(1, "a")), row(1, "b")));
+
+        let summary = records
+            .iter()
+            .map(|record| json!([record[0], record[1]["op"]]));
+        let expected = json!([[{"name": "a"}, "d"], [{"name": "b"}, "c"]]);
+        assert_eq!(Value::from_iter(summary), expected);
+    }
+
+    #[test]
+    fn skipped_operation_has_no_records() {
+        let spec = json!({"skip_operations": ["d", "c"]});
+        assert!(encode(spec.clone(), Change::Delete(row(1, "a"))).is_empty());
+        assert_eq!(encode(spec, Change::Read(row(1, "a"))).len(), 1);
+    }
+
+    #[test]
+    fn unwrapped_record_has_the_row_and_the_added_fields() {
+        let spec = json!({"unwrap": {"fields": ["op:__op"], "headers": ["source.lsn:lsn"]}});
+        let records = encode(spec.clone(), Change::Insert(row(1, "a")));
+
+        let value = json!({"id": 1, "name": "a", "__op": "c"});
+        assert_eq!(records, [json!([{"id": 1}, value, [99]])]);
+        assert!(encode(spec, Change::Truncate).is_empty());
+    }
+
+    #[test]
+    fn unwrapped_delete_follows_its_mode() {
+        let rewritten = json!({"id": 1, "name": "a", "__deleted": "true"});
+        for (mode, expected) in [
+            ("tombstone", json!([null])),
+            ("drop", json!([])),
+            ("rewrite", json!([rewritten])),
+            ("rewrite-with-tombstone", json!([rewritten, null])),
+        ] {
+            let spec = json!({"unwrap": {"deletes": mode}});
+            let records = encode(spec, Change::Delete(row(1, "a")));
+            let values = Value::from_iter(records.iter().map(|record| record[1].clone()));
+            assert_eq!(values, expected, "{mode}");
+        }
+    }
+
+    #[test]
+    fn logical_table_adds_the_original_topic_to_the_key() {
+        let route = json!({"from": ".*", "to": "all", "logical_table": {"key_field": "shard"}});
+        let records = encode(json!({"routes": [route]}), Change::Read(row(1, "a")));
+        assert_eq!(records[0][0], json!({"id": 1, "shard": "job.s.t"}));
     }
 }

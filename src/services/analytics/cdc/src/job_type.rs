@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tailwater_analytics_api::{
-    CdcSpec, ChangeEncoding, ColumnRules, ErrorPolicy, Job, JobKind, JobOutput, JobSpec, RuleError,
+    CdcSpec, ChangeEncoding, ErrorPolicy, Job, JobKind, JobOutput, JobSpec, RuleError,
     SourceStatus, StartPosition, TableRules, is_pattern,
 };
 use tailwater_jobs::{JobError, Prepared, Processor, ProcessorContext, ProcessorType, Secrets};
 use tailwater_service::{Budget, Caller, ServiceError};
 use uuid::Uuid;
 
+use crate::format::ColumnSettings;
 use crate::postgres::{self, Database};
 use crate::{Result, mysql};
 
@@ -98,7 +99,7 @@ impl Captures {
         let cdc = settings(spec);
         let invalid = |error: RuleError| JobError::Invalid(error.to_string());
         TableRules::new(&spec.name, cdc).map_err(invalid)?;
-        ColumnRules::new(cdc).map_err(invalid)?;
+        ColumnSettings::new(cdc, &self.secrets).map_err(JobError::into_rejection)?;
 
         let has_schema = |table: &String| table.contains('.') || is_pattern(table);
         let reason = if !spec.topic.is_empty() || spec.start != StartPosition::Earliest {

@@ -15,6 +15,7 @@
 mod avro;
 mod endpoint;
 mod envelope;
+mod format;
 mod job_type;
 mod json;
 mod mysql;

@@ -9,7 +9,7 @@ pub(crate) const ZONED_TIMESTAMP: &str = "io.debezium.time.ZonedTimestamp";
 pub(crate) const ENUM: &str = "io.debezium.data.Enum";
 
 /// What Debezium puts in place of a large value that an update has not changed.
-const PLACEHOLDER: &str = "__debezium_unavailable_value";
+pub(crate) const PLACEHOLDER: &str = "__debezium_unavailable_value";
 
 #[derive(Clone)]
 pub(crate) enum Type {

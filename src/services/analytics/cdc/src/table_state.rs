@@ -18,6 +18,8 @@
 use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::Marker;
 
+use crate::format::ColumnHistory;
+
 /// The values of a row's key columns, in a text form that the source chooses.
 pub(crate) type Key = Vec<String>;
 
@@ -38,6 +40,9 @@ pub(crate) struct TableState {
     pub(crate) settings_hash: u64,
     /// The reason why the topic differs from the table although the table is not paused.
     pub(crate) divergence: Option<String>,
+    /// Whether the table is paused because the job cannot write to its topic.
+    pub(crate) lacks_topic: bool,
+    pub(crate) columns: ColumnHistory,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -151,6 +156,8 @@ impl TableState {
             requests: 0,
             settings_hash: 0,
             divergence: None,
+            lacks_topic: false,
+            columns: ColumnHistory::default(),
         }
     }
 

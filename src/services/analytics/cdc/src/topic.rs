@@ -1,18 +1,22 @@
 //! Writes the records and markers of captured tables, and applies the job's settings to each
 //! table's [`TableState`]. Both kinds of database use it.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use tailwater_analytics_api::{
-    CdcSpec, ColumnChanges, ErrorPolicy, JobSpec, JobStatus, MARKER_HEADER, MARKER_TEMPLATE_HEADER,
-    Marker, SnapshotProgress, SourceStatus,
+    CdcSpec, ChangeEncoding, ChangeOperation, ColumnChanges, ColumnTreatment, ErrorPolicy, JobSpec,
+    JobStatus, MARKER_HEADER, MARKER_TEMPLATE_HEADER, Marker, SnapshotProgress, SourceStatus,
+    TableRules,
 };
 use tailwater_client::{Header, Record};
-use tailwater_jobs::{JobError, Outputs, ProcessorContext};
+use tailwater_jobs::{JobError, Outputs, ProcessorContext, TopicClaim};
 
-use crate::Result;
 use crate::envelope::{Change, Format, Row, TableEncoder};
+use crate::format::{ColumnSettings, RowFormat};
 use crate::job_type::settings;
 use crate::schema::{Datum, Schema};
 use crate::table_state::{Effect, Key, Pause, Phase, Policy, Remedy, TableState, UnloggedChange};
+use crate::{Result, avro};
 
 /// The limit on the warnings in a job's status.
 const WARNINGS_MAX: usize = 10;
@@ -29,6 +33,12 @@ pub(crate) struct RowId {
 pub(crate) struct TopicWriter {
     spec: JobSpec,
     format: Format,
+    tables: TableRules,
+    columns: ColumnSettings,
+    /// The tables of each topic. Only routes can give a topic several.
+    tables_by_topic: BTreeMap<String, BTreeSet<String>>,
+    /// The tables whose keys must not appear in messages.
+    hidden_keys: BTreeSet<String>,
     /// The number of changes that have been skipped since the last report.
     skipped: u64,
     /// The last event since the last report that the user should know of.
@@ -37,48 +47,152 @@ pub(crate) struct TopicWriter {
 
 impl TopicWriter {
     /// Creates a writer. `source` is the schema of the envelope's field of that name.
-    pub(crate) fn new(context: &ProcessorContext, source: Schema) -> Self {
+    ///
+    /// # Errors
+    /// A rule is invalid, or a salt cannot be read.
+    pub(crate) fn new(context: &ProcessorContext, source: Schema) -> Result<Self> {
         let spec = context.setup.spec.clone();
+        let cdc = settings(&spec);
         let format = Format {
-            encoding: settings(&spec).encoding,
+            encoding: cdc.encoding,
             registry: context.registry.clone(),
             source,
         };
-        Self {
-            spec,
+        Ok(Self {
             format,
+            tables: TableRules::new(&spec.name, cdc)
+                .map_err(|error| JobError::Invalid(error.to_string()))?,
+            columns: ColumnSettings::new(cdc, &context.setup.secrets)?,
+            tables_by_topic: BTreeMap::new(),
+            hidden_keys: BTreeSet::new(),
+            spec,
             skipped: 0,
             notice: None,
-        }
+        })
     }
 
-    /// Returns the state of a table that the job has not captured before.
+    /// Returns whether the job captures a table.
+    pub(crate) fn selects(&self, table: &str) -> bool {
+        self.tables.selects(table)
+    }
+
+    /// Returns whether the source must pass a column's values in the database's text form.
+    pub(crate) fn is_text(&self, table: &str, column: &str) -> bool {
+        self.columns.rules.is_text(table, column)
+    }
+
+    /// Returns whether the records lack a column, so that the source may pass null for it.
+    pub(crate) fn is_excluded(&self, table: &str, column: &str) -> bool {
+        self.columns.rules.treatment(table, column) == ColumnTreatment::Excluded
+    }
+
+    /// Returns whether the keys of a table's records have one of its `columns` that is not in its
+    /// own `key`. The source must then pass the old values of all columns.
+    pub(crate) fn has_other_key(&self, table: &str, columns: &[&str], key: &[usize]) -> bool {
+        let chosen = self.columns.rules.key(table, columns);
+        chosen.iter().any(|index| !key.contains(index))
+    }
+
+    /// Returns the state of a table that the job does not capture yet, and creates its topic. The
+    /// table is paused if that fails.
     pub(crate) fn add_table(&mut self, name: &str, outputs: &mut Outputs) -> TableState {
-        let topic = CdcSpec::topic(&self.spec.name, name);
-        let mut table = TableState::new(name.to_owned(), topic);
+        let mut table = TableState::new(name.to_owned(), self.tables.topic(name));
         self.reopen_table(&mut table, outputs);
+
+        // The topic may have the rows of a table that had this name before.
+        if table.pause().is_none()
+            && !table.has_records
+            && !settings(&self.spec).skip_snapshot
+            && Self::has_own_records(&table, outputs) == Some(true)
+        {
+            table.has_records = true;
+            self.reload(&mut table, "its topic has earlier records", outputs);
+        }
         table
+    }
+
+    /// Returns whether a table's topic has records that may be of this table. Returns `None` in a
+    /// pipeline, whose tables have no topics of their own.
+    fn has_own_records(table: &TableState, outputs: &Outputs) -> Option<bool> {
+        let claim = outputs.claim(&table.topic)?;
+        Some(claim.has_records && claim.purpose == table.name)
+    }
+
+    /// Adds a table's topic to `outputs`. Pauses the table and returns false if that fails.
+    fn open_topic(&mut self, table: &mut TableState, outputs: &mut Outputs) -> bool {
+        let cdc = settings(&self.spec);
+        let may_have_records = cdc.skip_snapshot || self.is_requested(table);
+        // A marker would apply to the rows of all tables in its topic.
+        let may_share = !cdc.routes.is_empty() && !cdc.writes_markers();
+
+        let added = outputs.add_topic(&table.topic, &table.name, may_have_records);
+        let obstacle = match (added, outputs.claim(&table.topic)) {
+            (Err(error), _) => Some(error.to_string()),
+            (Ok(()), Some(claim)) if claim.purpose != table.name && !may_share => Some(format!(
+                "its topic {} is that of {}, and tables can share a topic only through --route \
+                 with --markers=false",
+                table.topic, claim.purpose
+            )),
+            (Ok(()), _) => None,
+        };
+
+        table.lacks_topic = obstacle.is_some();
+        if let Some(reason) = obstacle {
+            self.pause(table, reason, Remedy::SettingsChanged);
+            return false;
+        }
+        let tables = self.tables_by_topic.entry(table.topic.clone());
+        tables.or_default().insert(table.name.clone());
+        true
+    }
+
+    /// Reads a table again from its first key, whatever its phase.
+    fn reload(&self, table: &mut TableState, cause: &str, outputs: &mut Outputs) {
+        let change = UnloggedChange::new(cause, Effect::ReplacesRows);
+        let marker = table.read_again(change, self.policy(table, outputs));
+        push_marker(table, marker, None, outputs);
     }
 
     /// Returns whether a snapshot of `table` has been requested since it was stored.
     pub(crate) fn is_requested(&self, table: &TableState) -> bool {
-        self.requests(table) > table.requests
+        settings(&self.spec).snapshot_requests(&table.name) > table.requests
     }
 
-    fn requests(&self, table: &TableState) -> u64 {
-        let requests = settings(&self.spec).snapshots.get(&table.name);
-        requests.copied().unwrap_or(0)
-    }
-
-    /// Acts on the snapshot requests and the changes of settings since `table` was stored.
+    /// Adds the topic of a stored table to `outputs`, and acts on the snapshot requests and the
+    /// changes of settings since then. Each worker must call it for each table.
     pub(crate) fn reopen_table(&mut self, table: &mut TableState, outputs: &mut Outputs) {
-        if self.is_requested(table) {
-            table.requests = self.requests(table);
-            table.has_records = !outputs.is_unused(&table.topic);
+        let lacked_topic = table.lacks_topic;
+        if !self.open_topic(table, outputs) {
+            return;
+        }
 
-            let change = UnloggedChange::new("a snapshot was requested", Effect::ReplacesRows);
-            let marker = table.read_again(change, self.policy(table, outputs));
-            push_marker(table, marker, None, outputs);
+        let cdc = settings(&self.spec);
+        let named_requests = cdc.snapshots.get(&table.name).copied().unwrap_or(0);
+        let has_new_rules = table
+            .columns
+            .adopt(&self.columns, &table.name, named_requests);
+
+        if self.is_requested(table) {
+            table.requests = cdc.snapshot_requests(&table.name);
+            let has_records = Self::has_own_records(table, outputs);
+            table.has_records |= has_records.unwrap_or(!outputs.is_unused(&table.topic));
+            self.reload(table, "a snapshot was requested", outputs);
+        } else if table.has_records
+            && outputs
+                .claim(&table.topic)
+                .is_some_and(TopicClaim::has_lost_records)
+        {
+            self.notice = Some(format!(
+                "topic {} was deleted and created again, so {} is read again",
+                table.topic, table.name
+            ));
+            self.reload(table, "its topic was deleted", outputs);
+        } else if lacked_topic {
+            self.resume(table, outputs);
+        } else if has_new_rules {
+            let cause = "the rules for its columns have changed";
+            let change = UnloggedChange::new(cause, Effect::ReplacesRows);
+            self.handle_unlogged(table, change, outputs);
         }
 
         let settings_hash = self.settings_hash();
@@ -93,7 +207,7 @@ impl TopicWriter {
     /// Returns a hash of the settings that can cause a table to pause.
     fn settings_hash(&self) -> u64 {
         let cdc = CdcSpec {
-            snapshots: std::collections::BTreeMap::new(),
+            snapshots: BTreeMap::new(),
             tables: Vec::new(),
             ..settings(&self.spec).clone()
         };
@@ -105,12 +219,13 @@ impl TopicWriter {
         Policy {
             may_read_again: settings(&self.spec).auto_snapshot != Some(false),
             accepts_difference: self.spec.on_error == ErrorPolicy::Skip,
-            has_markers: outputs.check_truncate(&table.topic, table.has_key).is_ok(),
+            has_markers: settings(&self.spec).writes_markers()
+                && outputs.check_truncate(&table.topic, table.has_key).is_ok(),
         }
     }
 
     /// Builds the encoder of a table's `columns`, of which those at the indexes `key` are its key.
-    /// Pauses the table and returns `None` if the registry rejects the schema.
+    /// Pauses the table and returns `None` if the settings or the registry reject these columns.
     ///
     /// # Errors
     /// The registry is unavailable.
@@ -120,7 +235,22 @@ impl TopicWriter {
         columns: Vec<(String, Schema)>,
         key: Vec<usize>,
     ) -> Result<Option<TableEncoder>> {
-        match TableEncoder::new(&table.topic, columns, key, &self.format) {
+        let is_hidden = |index: &usize| self.columns.is_hidden(&table.name, &columns[*index].0);
+        if key.iter().any(is_hidden) {
+            self.hidden_keys.insert(table.name.clone());
+        }
+
+        let names = columns.iter().map(|(name, _)| name.clone()).collect();
+        let rows = table
+            .columns
+            .observe(&self.columns, &table.name, names)
+            .and_then(|()| table.columns.check())
+            .and_then(|()| RowFormat::new(&self.columns, &table.name, columns, key))
+            .map_err(|error| JobError::Fatal(error.to_string()));
+
+        let route = self.tables.route(&table.name);
+        let cdc = settings(&self.spec);
+        match rows.and_then(|rows| TableEncoder::build(route, rows, cdc, &self.format)) {
             Ok(encoder) => Ok(Some(encoder)),
             Err(JobError::Fatal(reason)) => {
                 self.pause(table, reason, Remedy::SettingsChanged);
@@ -144,6 +274,9 @@ impl TopicWriter {
 
     /// Starts the snapshot by which a paused table catches up.
     pub(crate) fn resume(&mut self, table: &mut TableState, outputs: &mut Outputs) {
+        if !self.open_topic(table, outputs) {
+            return;
+        }
         let marker = table.resume(self.policy(table, outputs));
         push_marker(table, marker, None, outputs);
     }
@@ -187,9 +320,23 @@ impl TopicWriter {
         source: &Datum<'a>,
         outputs: &mut Outputs,
     ) {
-        if !table.takes_changes() {
+        for (old, new) in &changes.renamed {
+            table
+                .columns
+                .note_rename(&self.columns, &table.name, old, new);
+        }
+        if self.pause_if_exposed(table) || !table.takes_changes() {
             return;
         }
+
+        let changes = match self.columns.visible_changes(&table.name, changes) {
+            Ok(visible) => visible,
+            Err(column) => {
+                let cause = format!("another rule applies to the renamed column {column}");
+                let change = UnloggedChange::new(cause, Effect::ChangesRows);
+                return self.handle_unlogged(table, change, outputs);
+            }
+        };
 
         // A reader that ignores the marker gets these columns' values only from new records.
         let lacking = changes.renamed.values().chain(&changes.filled).next();
@@ -202,10 +349,36 @@ impl TopicWriter {
             let change = UnloggedChange::new(cause, Effect::AddsColumn);
             self.handle_unlogged(table, change, outputs);
         } else if has_markers {
-            let mut records = encoder.records(Change::Read(template), source, false);
-            let template = records.pop().and_then(|record| record.value);
-            push_marker(table, Some(Marker::Columns(changes)), template, outputs);
+            let template = match encoder.encode(Change::Read(template), source) {
+                Ok(mut records) => records.pop().and_then(|record| record.value),
+                Err(reason) => return self.pause(table, reason, Remedy::SettingsChanged),
+            };
+            let marker = Marker::Columns(self.with_field_names(changes));
+            push_marker(table, Some(marker), template, outputs);
         }
+    }
+
+    /// Replaces the names of columns with those of their fields, which differ in Avro.
+    fn with_field_names(&self, changes: ColumnChanges) -> ColumnChanges {
+        if self.format.encoding != ChangeEncoding::Avro {
+            return changes;
+        }
+        let field = |column: &String| avro::valid_name(column);
+        let renamed = changes.renamed.iter();
+        ColumnChanges {
+            dropped: changes.dropped.iter().map(field).collect(),
+            renamed: renamed.map(|(old, new)| (field(old), field(new))).collect(),
+            filled: changes.filled.iter().map(field).collect(),
+        }
+    }
+
+    /// Pauses a table and returns true if a column that was hidden may have escaped from its rule.
+    fn pause_if_exposed(&mut self, table: &mut TableState) -> bool {
+        let Err(error) = table.columns.check() else {
+            return false;
+        };
+        self.pause(table, error.to_string(), Remedy::SettingsChanged);
+        true
     }
 
     /// Writes all `records` of a row's change, or applies the error policy if there is a reason
@@ -217,6 +390,10 @@ impl TopicWriter {
         row: impl FnOnce() -> RowId,
         outputs: &mut Outputs,
     ) {
+        if self.pause_if_exposed(table) {
+            return;
+        }
+
         let reason = match check(table, records, outputs) {
             Ok(records) => {
                 table.has_records = true;
@@ -229,7 +406,7 @@ impl TopicWriter {
         };
 
         let RowId { key, description } = row();
-        let row = if key.is_empty() {
+        let row = if key.is_empty() || self.hidden_keys.contains(&table.name) {
             "a row".to_owned()
         } else {
             format!("the row with {description}")
@@ -269,11 +446,23 @@ impl TopicWriter {
         source: &Datum<'_>,
         outputs: &mut Outputs,
     ) {
+        let cdc = settings(&self.spec);
+        if cdc.unwrap.is_some() || cdc.skip_operations.contains(&ChangeOperation::Truncate) {
+            return;
+        }
+
+        let tables = self.tables_by_topic.get(&table.topic);
+        if tables.is_some_and(|tables| tables.len() > 1) {
+            let cause = "a TRUNCATE was left out, because other tables share the topic";
+            table.divergence = Some(cause.to_owned());
+            return;
+        }
         if let Err(obstacle) = outputs.check_truncate(&table.topic, table.has_key) {
             table.divergence = Some(format!("a TRUNCATE was left out, because {obstacle}"));
             return;
         }
-        for record in encoder.records(Change::Truncate, source, false) {
+        let records = encoder.encode(Change::Truncate, source);
+        for record in records.expect("a TRUNCATE has no values to convert") {
             outputs.push(&table.topic, 0, record);
         }
     }

@@ -59,17 +59,32 @@ impl From<JobError> for AddTopicError {
     }
 }
 
-/// The value of a claim's record.
-#[derive(Clone, Copy, Serialize, Deserialize)]
-struct Claim {
+/// What a job stores about a topic that it has added.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct TopicClaim {
     id: Uuid,
-    /// Whether the topic has committed records, or had any when it was claimed.
-    has_records: bool,
+    /// What the topic was first added for, such as the name of a table.
+    pub purpose: String,
+    /// Whether the topic had records when it was claimed, or has had any since. That includes those
+    /// that wait for the next commit, and excludes aborted ones.
+    pub has_records: bool,
+    /// Whether the topic replaces a deleted one that had the job's records.
+    is_replacement: bool,
 }
 
-impl Claim {
-    fn record(self, topic: &str) -> Record {
-        let json = serde_json::to_vec(&self).expect("a claim is valid JSON");
+impl TopicClaim {
+    /// Returns whether the job's earlier records are gone, and it has written none since.
+    #[must_use]
+    pub fn has_lost_records(&self) -> bool {
+        self.is_replacement && !self.has_records
+    }
+
+    pub(super) fn is_of(&self, topic: &OutputTopic) -> bool {
+        self.id == topic.id
+    }
+
+    fn record(&self, topic: &str) -> Record {
+        let json = serde_json::to_vec(self).expect("a claim is valid JSON");
         Record::new(json).with_key(format!("{CLAIM_KEY_PREFIX}{topic}"))
     }
 }
@@ -78,7 +93,7 @@ impl Claim {
 pub(super) struct AddedTopics {
     kafka: Config,
     client: Option<Box<Client<Tokio>>>,
-    claims: BTreeMap<Arc<str>, Claim>,
+    claims: BTreeMap<Arc<str>, TopicClaim>,
     /// The records to commit before the next results.
     pub(super) new_claims: Vec<Record>,
     /// The topics that this worker has added. The first ones are refreshed next.
@@ -114,29 +129,20 @@ impl AddedTopics {
         };
     }
 
-    /// Returns the claimed topics that still exist, and gives up the claims of the others.
+    /// Returns the claimed topics that still exist, and that the job may still use.
     pub(super) async fn load(
-        &mut self,
+        &self,
         client: &mut Client<Tokio>,
     ) -> Result<BTreeMap<Arc<str>, OutputTopic>, JobError> {
         let names = Vec::from_iter(self.claims.keys().cloned());
         let mut topics = BTreeMap::new();
         for (name, found) in OutputTopic::load_all(client, &names).await? {
-            let claim = self.claims[&name];
-            match found {
-                Ok(Some(mut topic)) if topic.id == claim.id => {
-                    topic.is_unused = !claim.has_records;
-                    topics.insert(name, topic);
-                }
-                Ok(_) => {
-                    self.claims.remove(&name);
-                    self.new_claims.push(Record {
-                        key: Some(format!("{CLAIM_KEY_PREFIX}{name}").into()),
-                        ..Record::default()
-                    });
-                }
-                // The job has lost a permission. Adding the topic reports that.
-                Err(_) => {}
+            let claim = &self.claims[&name];
+            if let Ok(Some(mut topic)) = found
+                && claim.is_of(&topic)
+            {
+                topic.is_unused = !claim.has_records;
+                topics.insert(name, topic);
             }
         }
         Ok(topics)
@@ -155,6 +161,7 @@ impl AddedTopics {
     pub(super) async fn claim(
         &mut self,
         name: &str,
+        purpose: &str,
         may_have_records: bool,
     ) -> Result<OutputTopic, AddTopicError> {
         if let Some(error) = &self.failure {
@@ -179,22 +186,23 @@ impl AddedTopics {
 
         let mut topic = OutputTopic::load(client, name).await?;
         let claim = match self.claims.get(name) {
-            Some(claim) if claim.id == topic.id => *claim,
+            Some(claim) if claim.is_of(&topic) => claim.clone(),
             _ if is_used && !may_have_records => return Err(AddTopicError::Used(name.to_owned())),
-            _ => Claim {
+            previous => TopicClaim {
                 id: topic.id,
+                purpose: purpose.to_owned(),
                 has_records: is_used,
+                is_replacement: previous.is_some(),
             },
         };
-        self.claims.insert(name.into(), claim);
-        self.new_claims.push(claim.record(name));
         topic.is_unused = !claim.has_records;
+        self.new_claims.push(claim.record(name));
+        self.claims.insert(name.into(), claim);
         Ok(topic)
     }
 
-    /// Returns whether a topic has records, or `None` if it is not claimed.
-    pub(super) fn has_records(&self, name: &str) -> Option<bool> {
-        Some(self.claims.get(name)?.has_records)
+    pub(super) fn get(&self, name: &str) -> Option<&TopicClaim> {
+        self.claims.get(name)
     }
 
     /// Notes a topic's first record. Returns the record to commit with it, if the topic is claimed.
@@ -219,8 +227,8 @@ impl AddedTopics {
         self.in_use.rotate_left(count);
 
         for (name, found) in OutputTopic::load_all(client, &names).await? {
-            let claim = self.claims[&name];
-            let Some(mut topic) = found?.filter(|topic| topic.id == claim.id) else {
+            let claim = &self.claims[&name];
+            let Some(mut topic) = found?.filter(|topic| claim.is_of(topic)) else {
                 return Err(JobError::Unavailable(format!("topic {name} was deleted")));
             };
             topic.is_unused = !claim.has_records;

@@ -30,7 +30,7 @@ use tailwater_service::{Caller, WorkerChannel};
 use tailwater_source::RegistryClient;
 use uuid::Uuid;
 
-pub use self::added_topics::AddTopicError;
+pub use self::added_topics::{AddTopicError, TopicClaim};
 pub use self::driver::run_processor;
 pub use self::inputs::{InputPartition, Inputs, PolledChunk};
 pub use self::outputs::{OutputError, Outputs, TruncateError};

@@ -18,7 +18,7 @@ use tailwater_client::{
 };
 use uuid::Uuid;
 
-use super::added_topics::{AddTopicError, AddedTopics};
+use super::added_topics::{AddTopicError, AddedTopics, TopicClaim};
 use super::output_topic::{DEFAULT_BATCH_BYTES, OutputTopic};
 use super::provision::{find, is_unused};
 use crate::JobError;
@@ -174,19 +174,25 @@ impl Outputs {
     /// # Errors
     /// The job cannot use the topic, which then rejects all records until another call succeeds.
     /// Unless `may_have_records` is set, that includes a topic that others have written to.
-    pub fn add_topic(&mut self, name: &str, may_have_records: bool) -> Result<(), AddTopicError> {
+    pub fn add_topic(
+        &mut self,
+        name: &str,
+        purpose: &str,
+        may_have_records: bool,
+    ) -> Result<(), AddTopicError> {
         let Some(added) = &mut self.added else {
             let topic = self.topics[&self.state_topic].clone();
             self.topics.entry(name.into()).or_insert(topic);
             return Ok(());
         };
 
-        let is_claimed = added.has_records(name).is_some();
+        let is_loaded =
+            |topic: &OutputTopic| added.get(name).is_some_and(|claim| claim.is_of(topic));
         let found = match self.topics.get(name) {
             Some(topic) if topic.is_added => return Ok(()),
-            Some(topic) if is_claimed && topic.rejection.is_none() => Ok(topic.clone()),
+            Some(topic) if is_loaded(topic) => Ok(topic.clone()),
             _ => tokio::task::block_in_place(|| {
-                let claim = Box::pin(added.claim(name, may_have_records));
+                let claim = Box::pin(added.claim(name, purpose, may_have_records));
                 tokio::runtime::Handle::current().block_on(claim)
             }),
         };
@@ -218,11 +224,10 @@ impl Outputs {
         rejection.map_or(Ok(()), Err)
     }
 
-    /// Returns whether an added topic has records, including those that wait for the next commit
-    /// and excluding the job's aborted ones. Returns `None` for all other topics.
+    /// Returns what the job has stored about a topic, if it has ever added it.
     #[must_use]
-    pub fn has_records(&self, name: &str) -> Option<bool> {
-        self.added.as_ref()?.has_records(name)
+    pub fn claim(&self, name: &str) -> Option<&TopicClaim> {
+        self.added.as_ref()?.get(name)
     }
 
     /// Applies a record of the state topic.
@@ -234,7 +239,7 @@ impl Outputs {
 
     /// Requests the topics that earlier workers have added.
     pub(super) async fn load_added(&mut self, client: &mut Client<Tokio>) -> Result<(), JobError> {
-        if let Some(added) = &mut self.added {
+        if let Some(added) = &self.added {
             self.topics.extend(added.load(client).await?);
         }
         Ok(())
@@ -289,7 +294,7 @@ impl Outputs {
         names: &[String],
     ) -> Result<(), JobError> {
         for name in names.iter().map(String::as_str).chain([&*self.state_topic]) {
-            if self.has_records(name).is_some() {
+            if self.claim(name).is_some() {
                 continue;
             }
             let missing = || {

@@ -1,0 +1,169 @@
+//! Notices when the rules for a table's columns no longer do what they did.
+//!
+//! Rules match names. If the masked column `email` is renamed to `address`, no rule matches it, and
+//! its values would reach the topic. The table pauses instead. A log does not show every rename, so
+//! any plain column that appears while a hidden one disappears is a *suspect* too.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{ColumnSettings, FormatError};
+
+/// What is stored about the columns of a table.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ColumnHistory {
+    /// The names of the columns, which are empty until they are first seen.
+    names: Vec<String>,
+    /// The hash of what the settings do to these columns.
+    fingerprint: u64,
+    /// The hidden column that each suspect may have been, by the suspect's name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    suspects: BTreeMap<String, String>,
+    /// The number of snapshots that have been requested with the table's name.
+    named_requests: u64,
+}
+
+impl ColumnHistory {
+    /// Notes the current columns of `table`.
+    ///
+    /// # Errors
+    /// They are its first ones, and a rule names a column that is not among them. That is probably
+    /// a mistyped name of a column which should be hidden.
+    pub(crate) fn observe(
+        &mut self,
+        settings: &ColumnSettings,
+        table: &str,
+        names: Vec<String>,
+    ) -> Result<(), FormatError> {
+        let is_missing = |name: &&str| !names.iter().any(|current| current == name);
+        if self.names.is_empty()
+            && let Some(unknown) = settings.rules.named_columns(table).find(is_missing)
+        {
+            return Err(FormatError::UnknownColumn(unknown.to_owned()));
+        }
+
+        let previous = std::mem::take(&mut self.names);
+        for old in previous.iter().filter(|old| !names.contains(old)) {
+            for new in names.iter().filter(|new| !previous.contains(new)) {
+                self.note_rename(settings, table, old, new);
+            }
+        }
+
+        self.suspects.retain(|suspect, _| names.contains(suspect));
+        self.fingerprint = settings.fingerprint(table, &names);
+        self.names = names;
+        Ok(())
+    }
+
+    /// Notes that column `old` has, or may have, become `new`.
+    pub(crate) fn note_rename(
+        &mut self,
+        settings: &ColumnSettings,
+        table: &str,
+        old: &str,
+        new: &str,
+    ) {
+        let original = self.suspects.get(old).map_or(old, String::as_str);
+        if settings.is_hidden(table, original) && !settings.is_hidden(table, new) {
+            self.suspects.insert(new.to_owned(), original.to_owned());
+        }
+    }
+
+    /// Fails while the table has a suspect, whose values must not be written.
+    pub(crate) fn check(&self) -> Result<(), FormatError> {
+        match self.suspects.first_key_value() {
+            Some((new, old)) => Err(FormatError::Renamed {
+                old: old.clone(),
+                new: new.clone(),
+            }),
+            None => Ok(()),
+        }
+    }
+
+    /// Adopts the settings of a new worker. Returns whether they change the table's records.
+    ///
+    /// A suspect is cleared by a rule for it, by the removal of the old rule, or by one more of the
+    /// `named_requests` for a snapshot of this table.
+    pub(crate) fn adopt(
+        &mut self,
+        settings: &ColumnSettings,
+        table: &str,
+        named_requests: u64,
+    ) -> bool {
+        if named_requests > self.named_requests {
+            self.named_requests = named_requests;
+            self.suspects.clear();
+        }
+        self.suspects
+            .retain(|new, old| settings.is_hidden(table, old) && !settings.is_hidden(table, new));
+
+        let fingerprint = settings.fingerprint(table, &self.names);
+        let previous = std::mem::replace(&mut self.fingerprint, fingerprint);
+        previous != fingerprint && !self.names.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::format::columns::tests::settings;
+
+    fn excluding(columns: &[&str]) -> ColumnSettings {
+        settings(json!({"exclude_columns": columns}))
+    }
+
+    /// Returns the history of a table that has had each of these sets of columns in turn.
+    fn history(settings: &ColumnSettings, versions: &[&str]) -> ColumnHistory {
+        let mut history = ColumnHistory::default();
+        for columns in versions {
+            let names = columns.split(' ').map(str::to_owned).collect();
+            history.observe(settings, "s.t", names).unwrap();
+        }
+        history
+    }
+
+    #[test]
+    fn added_and_dropped_columns_are_not_suspects() {
+        let settings = excluding(&["s.t.email"]);
+        let history = history(&settings, &["id email", "id email a", "id a", "id b"]);
+        assert_eq!(history.check(), Ok(()));
+    }
+
+    #[test]
+    fn renamed_column_stays_a_suspect_until_a_rule_covers_it() {
+        let settings = excluding(&["s.t.email"]);
+        let mut history = history(&settings, &["id email", "id mail", "id address"]);
+
+        assert!(!history.adopt(&settings, "s.t", 0));
+        let expected = FormatError::Renamed {
+            old: "email".to_owned(),
+            new: "address".to_owned(),
+        };
+        assert_eq!(history.check(), Err(expected));
+
+        assert!(history.adopt(&excluding(&["s.t.email", "*.address"]), "s.t", 0));
+        assert_eq!(history.check(), Ok(()));
+    }
+
+    #[test]
+    fn request_by_name_clears_a_suspect() {
+        let settings = excluding(&["*.email"]);
+        let mut history = history(&settings, &["id email", "id age"]);
+
+        history.adopt(&settings, "s.t", 1);
+        assert_eq!(history.check(), Ok(()));
+    }
+
+    #[test]
+    fn mistyped_column_is_an_error() {
+        let names = vec!["id".to_owned(), "email".to_owned()];
+        let observed = ColumnHistory::default().observe(&excluding(&["s.t.emial"]), "s.t", names);
+        assert_eq!(
+            observed,
+            Err(FormatError::UnknownColumn("emial".to_owned()))
+        );
+    }
+}
