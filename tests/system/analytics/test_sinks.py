@@ -238,12 +238,36 @@ def test_storage_secret_replaces_the_environment(broker, service, lake, lakehous
 
     topic = broker.topic()
     broker.produce(topic, [{"n": 0}])
-    write_secret(lakehouse.client_environment("wrong-password"))
+    write_secret(lakehouse.client_environment())
     tables = lake.create(topic, [Iceberg(lake), Delta(lake, in_bucket=True)], storage_secret="bucket")
+    lake.caught_up(tables)
+    write_secret(lakehouse.client_environment("wrong-password"))
+    for table in tables:
+        service.request("POST", f"/v1/sinks/{table.name}/resume").ok()
+    broker.produce(topic, [{"n": 1}])
     for table in tables:
         assert "wrong-password" not in str(service.wait_for_state("sinks", table.name, "retrying", "403"))
     write_secret(lakehouse.client_environment())
-    assert [table.column("n") for table in lake.caught_up(tables)] == [[0], [0]]
+    assert [table.column("n") for table in lake.caught_up(tables)] == [[0, 1]] * 2
+
+
+def test_create_checks_the_catalog_and_the_bucket(broker, service, lake, lakehouse):
+    variables = lakehouse.client_environment("wrong-password")
+    (service.secrets / "wrong").write_text("".join(f"{name}={value}\n" for name, value in variables.items()))
+    (file := broker.work / "not-a-directory").touch()
+    topic, iceberg, delta = broker.topic(), Iceberg(lake).settings(), Delta(lake, in_bucket=True).settings()
+    for sink, says in [
+        (iceberg | {"iceberg": "http://127.0.0.1:1"}, "Iceberg catalog http://127.0.0.1:1"),
+        (iceberg | {"iceberg": lakehouse.catalog_url + "/wrong"}, "404"),
+        (iceberg | {"storage_secret": "wrong"}, "403"),
+        (delta | {"storage_secret": "wrong"}, "403"),
+        ({"parquet": f"{file}/table"}, "cannot access"),
+    ]:
+        response = service.request("POST", "/v1/sinks", {"name": "checked", "topic": topic, "sink": sink})
+        response.rejected(40002, says)
+        assert b"wrong-password" not in response.body
+    service.request("GET", "/v1/sinks/checked").ok(404)
+    assert not [name for _, name in lakehouse.catalog().list_tables("shop") if "probe" in name]
 
 
 @pytest.mark.slow

@@ -82,16 +82,17 @@ def test_signed_requests_and_vended_credentials(broker, service, lake, lakehouse
         (service.secrets / one.name).write_text(
             f"AWS_ACCESS_KEY_ID=catalog-user\nAWS_SECRET_ACCESS_KEY={password}\nAWS_SESSION_TOKEN=hidden\nAWS_ALLOW_HTTP=true"
         )
-        lake.create(
-            topic,
-            [one],
-            iceberg=f"http://127.0.0.1:{catalog.server_port}",
-            warehouse="arn:aws/bucket",
-            catalog_secret="glue",
-            storage_secret=one.name,
-            mode="merge",
-        )
-    assert "hidden" not in str(service.wait_for_state("sinks", denied.name, "retrying", "403"))
+    settings = {
+        "iceberg": f"http://127.0.0.1:{catalog.server_port}",
+        "warehouse": "arn:aws/bucket",
+        "catalog_secret": "glue",
+        "mode": "merge",
+    }
+    sink = denied.settings() | settings | {"storage_secret": denied.name}
+    response = service.request("POST", "/v1/sinks", {"name": denied.name, "topic": topic, "sink": sink})
+    response.rejected(40002, "403")
+    assert b"hidden" not in response.body
+    lake.create(topic, [table], storage_secret=table.name, **settings)
     lake.caught_up([table])
 
     # A running sink switches to the latest credentials.

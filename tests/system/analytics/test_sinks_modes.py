@@ -23,7 +23,7 @@ BY_TIMESTAMP = {"mode": "merge", "order_by_timestamp": True}
 TYPED = {
     "price": Decimal("-1.28"),
     "due": date(1969, 12, 31),
-    "paid": datetime(1970, 1, 1, 0, 0, 0, 5, UTC),
+    "paid": datetime(1970, 1, 1, 0, 0, 0, 5),
     "photo": b"\xff",
 }
 

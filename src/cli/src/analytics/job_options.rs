@@ -54,7 +54,7 @@ impl JobOptions for IndexOptions {
 
 #[derive(Debug, Args, Serialize)]
 pub(crate) struct SourceOptions {
-    /// Topic to read. A sink can have several, and patterns: 'orders,refunds-*'
+    /// Topic to read
     #[arg(long, add = completions::topics())]
     topic: String,
     #[command(flatten)]
@@ -89,12 +89,21 @@ pub(crate) struct StartOptions {
 
 #[derive(Debug, Args, Serialize)]
 #[command(group = ArgGroup::new("destination").required(true))]
+#[command(group = ArgGroup::new("source").required(true))]
+#[command(group = ArgGroup::new("tables"))]
 pub(crate) struct TableOptions {
+    /// Topic to read, or several topics and patterns: 'orders,refunds-*'
+    #[arg(long, group = "source", add = completions::topics())]
+    topic: Option<String>,
+    /// Merge each table of this capture, also one that is added later, into a table of its own in
+    /// --namespace or below --delta
+    #[arg(long, value_name = "NAME", group = "source", conflicts_with_all = ["table", "parquet"])]
+    capture: Option<String>,
     #[command(flatten)]
     #[serde(flatten)]
-    source: SourceOptions,
+    start: StartOptions,
     /// Write an Iceberg table in the REST catalog at this URL, without /v1
-    #[arg(long, value_name = "URL", group = "destination", requires = "table")]
+    #[arg(long, value_name = "URL", group = "destination", requires = "tables")]
     iceberg: Option<String>,
     /// Write a Delta Lake table to a directory on the service's host, or to an s3://, gs:// or
     /// az:// URL
@@ -104,8 +113,11 @@ pub(crate) struct TableOptions {
     #[arg(long, value_name = "LOCATION", group = "destination")]
     parquet: Option<String>,
     /// Iceberg table, which is created if it does not exist
-    #[arg(long, value_name = "NAMESPACE.NAME", conflicts_with_all = ["delta", "parquet"])]
+    #[arg(long, value_name = "NAMESPACE.NAME", group = "tables", conflicts_with_all = ["delta", "parquet"])]
     table: Option<String>,
+    /// Iceberg namespace for the tables of --capture, which is created if it does not exist
+    #[arg(long, group = "tables", conflicts_with_all = ["topic", "delta", "parquet"])]
+    namespace: Option<String>,
     /// Warehouse to request from the Iceberg catalog
     #[arg(long, conflicts_with_all = ["delta", "parquet"])]
     warehouse: Option<String>,
@@ -117,7 +129,7 @@ pub(crate) struct TableOptions {
     #[arg(long)]
     decode_keys: bool,
     /// Add a row for each record (append), keep the latest row of each key (merge), or replace the
-    /// table's rows and then append (overwrite) [default: append]
+    /// table's rows and then append (overwrite) [default: append, and merge with --capture]
     #[arg(long, value_parser = ["append", "merge", "overwrite"])]
     mode: Option<String>,
 }

@@ -197,13 +197,31 @@ impl JobSpec {
         }
     }
 
-    /// Sets a pipeline's topics from its source, unless they are already set.
-    pub fn derive_topics(&mut self) {
-        if self.topic.is_empty()
-            && let Some(pipeline) = self.pipeline()
-        {
-            self.topic = pipeline.source.topics();
+    /// Returns the settings of a sink that writes each table of a capture to a table of its own.
+    #[must_use]
+    pub fn capture_sink(&self) -> Option<&SinkSpec> {
+        match &self.output {
+            JobOutput::Sink(sink) if sink.capture.is_some() => Some(sink),
+            _ => None,
         }
+    }
+
+    /// Sets the topics of a pipeline from its source, and those of a sink from its capture, unless
+    /// they are already set.
+    pub fn derive_topics(&mut self) {
+        if !self.topic.is_empty() {
+            return;
+        }
+        if let Some(pipeline) = self.pipeline() {
+            self.topic = pipeline.source.topics();
+        } else if let Some(pattern) = self.capture_sink().and_then(SinkSpec::capture_topics) {
+            self.topic = pattern;
+        }
+    }
+
+    /// Returns whether [`JobSpec::topic`] follows from the job's other settings.
+    pub(crate) fn has_derived_topics(&self) -> bool {
+        matches!(self.kind(), JobKind::View | JobKind::Pipeline) || self.capture_sink().is_some()
     }
 
     /// Returns the name of a pipeline's *buffer*: the topic in which its results wait for an output
@@ -293,12 +311,10 @@ impl JobSpec {
     /// job.
     #[must_use]
     pub fn immutable_difference(&self, new: &Self) -> Option<&'static str> {
-        // The topics of a view or a pipeline follow from its other settings.
-        let has_derived_topics = matches!(self.kind(), JobKind::View | JobKind::Pipeline);
         if self.name != new.name {
             return Some("name");
         }
-        if self.topic != new.topic && !has_derived_topics {
+        if self.topic != new.topic && !self.has_derived_topics() {
             return Some("topic");
         }
         if self.start != new.start {

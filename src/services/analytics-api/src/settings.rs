@@ -11,7 +11,7 @@ use serde::Deserialize as _;
 use serde::de::Error as _;
 use serde_json::{Value, json};
 
-use crate::{JobKind, JobOutput, JobSpec, PipelineOutput, PipelineSource, PipelineStep};
+use crate::{JobKind, JobOutput, JobSpec, PipelineOutput, PipelineSource, PipelineStep, SinkMode};
 
 /// The values of a [`JobSpec`] except its name, by keys such as `topic`, `partition_by` and
 /// `vectors.model`.
@@ -69,6 +69,12 @@ impl JobSpec {
             }
         }
 
+        // The sink of a capture can only merge, so it need not say so.
+        if kind == JobKind::Sink && output.get("capture").is_some() && output.get("mode").is_none()
+        {
+            output["mode"] = json!(SinkMode::Merge);
+        }
+
         spec[kind.to_string()] = output;
         let mut spec: Self = serde_json::from_value(spec)?;
         spec.derive_topics();
@@ -112,7 +118,7 @@ impl JobSpec {
         }
 
         settings.remove("module");
-        if matches!(kind, JobKind::View | JobKind::Pipeline | JobKind::Cdc) {
+        if self.has_derived_topics() || kind == JobKind::Cdc {
             settings.remove("topic");
         }
         if kind == JobKind::Cdc {

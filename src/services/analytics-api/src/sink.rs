@@ -6,6 +6,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::CdcSpec;
+
 /// The table that a sink writes, and how. Exactly one of `iceberg`, `delta` and `parquet` must be
 /// set.
 ///
@@ -23,9 +25,16 @@ pub struct SinkSpec {
     /// The location of plain Parquet files.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parquet: Option<String>,
-    /// The Iceberg table, as `NAMESPACE.NAME`. Required with `iceberg`.
+    /// The Iceberg table, as `NAMESPACE.NAME`. `iceberg` requires this or `namespace`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub table: Option<String>,
+    /// Instead of a topic, the change data capture job whose tables the sink merges, each into a
+    /// table of its own. `delta` is then the parent of those tables.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub capture: Option<String>,
+    /// The Iceberg namespace for the tables of `capture`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
     /// The warehouse to request from the Iceberg catalog.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warehouse: Option<String>,
@@ -78,6 +87,8 @@ impl Default for SinkSpec {
             delta: None,
             parquet: None,
             table: None,
+            capture: None,
+            namespace: None,
             warehouse: None,
             catalog_secret: None,
             storage_secret: None,
@@ -101,6 +112,7 @@ impl SinkSpec {
     pub fn destination(&self) -> String {
         let formats = [
             ("iceberg", &self.table),
+            ("iceberg", &self.namespace),
             ("delta", &self.delta),
             ("parquet", &self.parquet),
         ];
@@ -108,6 +120,41 @@ impl SinkSpec {
             .iter()
             .find_map(|(format, name)| Some(format!("{format} {}", name.as_ref()?)))
             .unwrap_or_default()
+    }
+
+    /// Returns the pattern of the topics of [`SinkSpec::capture`], such as `shop.*.*`.
+    #[must_use]
+    pub fn capture_topics(&self) -> Option<String> {
+        Some(CdcSpec::topic(self.capture.as_ref()?, "") + "*.*")
+    }
+
+    /// Returns the name of the table for a topic of [`SinkSpec::capture`]. It has only lower-case
+    /// letters, digits and `_`, and does not start with `_`, because some catalogs require that.
+    ///
+    /// ```
+    /// use tailwater_analytics_api::SinkSpec;
+    ///
+    /// let sink = SinkSpec { capture: Some("shop".to_owned()), ..SinkSpec::default() };
+    /// assert_eq!(sink.table_name("shop.public.Orders").unwrap(), "public_orders");
+    /// ```
+    #[must_use]
+    pub fn table_name(&self, topic: &str) -> Option<String> {
+        let table = topic.strip_prefix(&CdcSpec::topic(self.capture.as_ref()?, ""))?;
+        let name = table.replace(|character: char| !character.is_ascii_alphanumeric(), "_");
+        Some(name.trim_start_matches('_').to_ascii_lowercase())
+    }
+
+    /// Returns the settings for the table to which the sink writes `topic`.
+    #[must_use]
+    pub fn for_topic(&self, topic: &str) -> Self {
+        let mut spec = self.clone();
+        if let Some(name) = self.table_name(topic) {
+            let namespace = spec.namespace.take();
+            spec.table = namespace.map(|namespace| format!("{namespace}.{name}"));
+            let parent = self.delta.as_ref();
+            spec.delta = parent.map(|parent| format!("{}/{name}", parent.trim_end_matches('/')));
+        }
+        spec
     }
 
     /// Returns whether the sink removes data files from its table.
@@ -123,6 +170,8 @@ impl SinkSpec {
             ("delta", self.delta != new.delta),
             ("parquet", self.parquet != new.parquet),
             ("table", self.table != new.table),
+            ("capture", self.capture != new.capture),
+            ("namespace", self.namespace != new.namespace),
             ("warehouse", self.warehouse != new.warehouse),
             ("partition_by", self.partition_by != new.partition_by),
             ("decode_keys", self.decode_keys != new.decode_keys),

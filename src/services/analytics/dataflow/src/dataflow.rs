@@ -11,7 +11,7 @@ use crate::watermark::Watermark;
 use crate::{Changes, PartitionId, Result, StateStore, WatermarkPolicy};
 
 /// The version of the operators' keys and values.
-const STATE_VERSION: u32 = 1;
+const STATE_VERSION: u32 = 2;
 
 /// The reason why a topic with a TRUNCATE is not a table.
 pub const UNORDERED_TRUNCATE: &str =
@@ -26,10 +26,20 @@ pub struct Input<'a> {
     pub records: &'a [Record],
     /// A row for each record, with the topic's columns in [`Dataflow::inputs`].
     pub rows: &'a RecordBatch,
-    /// In a step without records, how many keys of each table a TRUNCATE removes. Otherwise 0.
-    pub truncated_keys: usize,
+    /// In a step without records, the rows to remove from each table.
+    pub removal: Option<Removal>,
     /// Whether the first record is a TRUNCATE, which earlier steps have applied.
     pub is_truncate: bool,
+}
+
+/// One step of removing a table's old rows, for a TRUNCATE or at the end of a capture's reload. The
+/// step is repeated while [`Dataflow::is_removing`] is set.
+#[derive(Clone, Copy)]
+pub struct Removal {
+    /// The offset below which a key's last record is old.
+    pub before_offset: i64,
+    /// The number of keys that the step examines.
+    pub keys_max: usize,
 }
 
 pub(crate) struct Node {
@@ -54,8 +64,8 @@ pub struct Dataflow {
     pub tables: BTreeSet<String>,
     /// The last thing that was odd about a record, as a message for the user.
     pub warning: Option<&'static str>,
-    /// Whether the last step has left keys that its TRUNCATE must remove.
-    pub is_truncating: bool,
+    /// Whether the last step has left keys that its [`Removal`] must still examine.
+    pub is_removing: bool,
 }
 
 impl Dataflow {
@@ -95,7 +105,7 @@ impl Dataflow {
         emit: impl FnOnce(&mut StateStore, Changes) -> Result<()>,
     ) -> Result<()> {
         let mut times = Vec::new();
-        self.is_truncating = false;
+        self.is_removing = false;
         store.atomically(|store| {
             let mut stack = Vec::<Changes>::new();
             for (index, node) in self.nodes.iter_mut().enumerate() {
@@ -116,7 +126,7 @@ impl Dataflow {
                     watermark,
                     last_time: None,
                     warning: None,
-                    is_truncating: false,
+                    is_removing: false,
                 };
                 stack.push(
                     if input.is_some()
@@ -129,7 +139,7 @@ impl Dataflow {
                     },
                 );
                 times.push(step.last_time);
-                self.is_truncating |= step.is_truncating;
+                self.is_removing |= step.is_removing;
                 self.warning = step.warning.or(self.warning);
             }
             emit(store, stack.pop().expect("a plan has a root"))

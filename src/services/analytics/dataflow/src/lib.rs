@@ -31,7 +31,7 @@ mod watermark;
 
 pub use changes::Changes;
 pub use compiler::{PlanContext, SourceTable};
-pub use dataflow::{Dataflow, Input, UNORDERED_TRUNCATE};
+pub use dataflow::{Dataflow, Input, Removal, UNORDERED_TRUNCATE};
 pub use encoding::RowCodec;
 pub use error::{DataflowError, Result};
 pub use operators::failed_rows::failed_rows;

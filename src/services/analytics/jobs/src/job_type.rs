@@ -36,6 +36,12 @@ pub trait JobType: Send + Sync {
     /// Checks the settings of a job that an authorized `caller` creates or changes.
     async fn validate(&self, spec: &JobSpec, caller: &Caller) -> Result<(), JobError>;
 
+    /// Checks that the output of a new job is reachable and writable. A change of the job does not
+    /// repeat this, so that it is possible while the output is down.
+    async fn probe(&self, _spec: &JobSpec) -> Result<(), JobError> {
+        Ok(())
+    }
+
     /// Opens or creates the job's output. The job's previous writer in this process has been
     /// dropped.
     async fn open(&self, context: JobContext) -> Result<OpenedWriter, JobError>;
@@ -175,7 +181,8 @@ pub struct JobContext {
     pub priority: Priority,
     /// The job's settings, with the name of the source topic in place of a list or a pattern.
     pub spec: JobSpec,
-    /// Whether the job has a writer for each of several topics. They commit one at a time.
+    /// Whether the job has a writer for each of several topics. If they share an output, they
+    /// commit one at a time.
     pub is_one_of_several: bool,
     /// The source topic.
     pub topic: TopicSnapshot,

@@ -55,6 +55,7 @@ mod secrets;
 mod session;
 mod session_policy;
 mod state;
+mod tables;
 mod time_order;
 mod tombstones;
 mod topics;

@@ -240,6 +240,9 @@ impl JobRequest {
             Box::pin(validation::authorize(runtime, caller, id, &owner, &spec)).await?;
         self.check_name(id, &spec).await?;
         lineage::check_flows(&runtime.state().jobs(), &spec)?;
+        if !kind.is_processor() {
+            runtime.job_type(*kind).probe(&spec).await?;
+        }
         Box::pin(validation::create_topics(caller, &spec, &topics)).await?;
 
         // Record where the job starts.

@@ -18,7 +18,8 @@
 //!       run_sessions       opens a session, or a processor's worker, again whenever it ends
 //! ```
 //!
-//! Each topic has its own state, and the job shows the worst one.
+//! Each topic has its own state, and the job shows the worst one. A permanent error stops the whole
+//! job, unless the job writes each topic to a table of its own (`tables`).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,6 +43,7 @@ use crate::processing::supervisor;
 use crate::progress::forget_topic;
 use crate::session::Session;
 use crate::state::{Report, StoredJob};
+use crate::tables::{self, TableNames};
 use crate::{JobError, JobRuntime, shorten, topics};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
@@ -98,6 +100,13 @@ impl RunningJob {
         };
         let should_run = status.state == JobState::Starting;
 
+        let has_separate_tables = job.settings.spec.capture_sink().is_some();
+        let sessions_max = if has_separate_tables {
+            tables::OPEN_TABLES_MAX
+        } else {
+            SESSIONS_MAX
+        };
+
         let runner = Arc::new(Runner {
             runtime: Arc::clone(runtime),
             job,
@@ -105,7 +114,9 @@ impl RunningJob {
             pending: Mutex::new(pending),
             states: Mutex::default(),
             stopped_source: Mutex::default(),
-            sessions: Semaphore::new(SESSIONS_MAX),
+            sessions: Semaphore::new(sessions_max),
+            sessions_max,
+            active_tables: has_separate_tables.then(|| Semaphore::new(tables::ACTIVE_TABLES_MAX)),
             takes_turns: AtomicBool::new(false),
             committing: tokio::sync::Mutex::default(),
             is_stopping: watch::Sender::new(false),
@@ -235,10 +246,14 @@ pub(crate) struct Runner {
     stopped_source: Mutex<Option<SourceStatus>>,
     /// Has a permit for each session that may be open.
     sessions: Semaphore,
+    sessions_max: usize,
+    /// Present if each topic has its own table. It has a permit for each session that may open its
+    /// table or hold uncommitted records. Further sessions wait in FIFO order.
+    pub(crate) active_tables: Option<Semaphore>,
     /// Whether the job has more topics than sessions, so that each session must end after a while.
     pub(crate) takes_turns: AtomicBool,
-    /// Held during a commit. The sessions of a job with several topics write to one output, where
-    /// concurrent commits would conflict.
+    /// Held during a commit if the job's sessions write to one output, where concurrent commits
+    /// would conflict.
     pub(crate) committing: tokio::sync::Mutex<()>,
     is_stopping: watch::Sender<bool>,
 }
@@ -246,6 +261,10 @@ pub(crate) struct Runner {
 impl Runner {
     pub(crate) fn is_stopping(&self) -> bool {
         *self.is_stopping.borrow()
+    }
+
+    pub(crate) fn has_separate_tables(&self) -> bool {
+        self.active_tables.is_some()
     }
 
     pub(crate) async fn stop_requested(&self) {
@@ -295,7 +314,13 @@ impl Runner {
         let mut states = lock(&self.states);
         states.insert(topic.to_owned(), TopicState { state, error });
         let worst = states.values().max_by_key(|topic| topic.severity());
-        let TopicState { state, error } = worst.cloned().unwrap_or_default();
+        let TopicState { state, mut error } = worst.cloned().unwrap_or_default();
+        if self.has_separate_tables() {
+            let errors = states
+                .iter()
+                .filter_map(|(name, topic)| Some((name.as_str(), topic.error.as_deref()?)));
+            error = tables::summarize_errors(&Vec::from_iter(errors));
+        }
 
         let mut status = lock(&self.status);
         if status.state == state && status.error == error {
@@ -437,30 +462,45 @@ impl Runner {
     /// Keeps looking for the topics that the job selects, and runs a task for each.
     async fn run_several_topics(self: &Arc<Self>) {
         let spec = &self.job.settings.spec;
-        let mut tasks = JoinSet::new();
+        let mut tasks = JoinSet::<String>::new();
         let mut running = BTreeSet::new();
+        let mut table_names = TableNames::default();
         let mut login = None;
         while !self.is_stopping() {
             while let Some(Ok(name)) = tasks.try_join_next() {
                 running.remove(&name);
+                table_names.release(&name);
             }
 
             match Box::pin(self.find_topics(&mut login)).await {
-                Ok(mut names) => {
+                Ok(selected) => {
                     // Add the topics that the job has read before. If one is no longer selected,
-                    // its session reports why.
-                    names.extend(
-                        topics::known(spec, &lock(&self.status))
-                            .into_iter()
-                            .map(str::to_owned),
-                    );
+                    // its session reports why. They come first, so that they keep their tables.
+                    let status = lock(&self.status).clone();
+                    let known = topics::known(spec, &status);
+                    let selected = selected.iter().map(String::as_str);
+                    let names = Vec::from_iter(known.into_iter().chain(selected));
+
+                    // Forget the errors of the topics that had no table, and are gone.
+                    let current = BTreeSet::from_iter(names.iter().copied());
+                    lock(&self.states).retain(|name, _| {
+                        running.contains(name) || current.contains(name.as_str())
+                    });
+
                     for name in names {
-                        if running.insert(name.clone()) {
-                            self.spawn_sessions(&mut tasks, name);
+                        if running.contains(name) {
+                            continue;
+                        }
+                        match table_names.claim(spec, name) {
+                            Ok(()) => {
+                                running.insert(name.to_owned());
+                                self.spawn_sessions(&mut tasks, name.to_owned());
+                            }
+                            Err(error) => self.report_error(name, &error),
                         }
                     }
                     self.takes_turns
-                        .store(running.len() > SESSIONS_MAX, Ordering::Relaxed);
+                        .store(running.len() > self.sessions_max, Ordering::Relaxed);
                     self.set_state(&spec.topic, JobState::Running, None);
                 }
                 Err(error) => self.report_error(&spec.topic, &error),
@@ -493,15 +533,17 @@ impl Runner {
         Ok(names)
     }
 
-    /// Reports an error of the work on a topic. A permanent one stops the whole job.
+    /// Reports an error of the work on a topic. A permanent one stops the whole job, unless the
+    /// topic has its own table.
     fn report_error(&self, topic: &str, error: &JobError) {
-        let state = if error.is_permanent() {
+        let stops_job = error.is_permanent() && !self.has_separate_tables();
+        let state = if stops_job {
             JobState::Failed
         } else {
             JobState::Retrying
         };
         self.set_state(topic, state, Some(shorten(&error.to_string())));
-        if error.is_permanent() {
+        if stops_job {
             self.is_stopping.send_replace(true);
         }
     }
@@ -566,7 +608,12 @@ impl Runner {
                 // session of another of the job's topics has probably added columns to the output.
                 Err(JobError::Conflict(_))
                     if spec.has_several_topics() && backoff.peek() < BACKOFF_MAX => {}
-                Err(error) => self.report_error(topic, &error),
+                Err(error) => {
+                    self.report_error(topic, &error);
+                    if error.is_permanent() && self.has_separate_tables() {
+                        let _ = timeout(tables::FAILED_RETRY_DELAY, self.stop_requested()).await;
+                    }
+                }
             }
 
             // A session that has lasted a while was healthy, so retry soon.

@@ -31,8 +31,10 @@ use tailwater_client::now_ms;
 use tailwater_service::lock;
 use tailwater_source::{
     InputCursor, Offsets, Record, RecordChunk, SourceError, TopicReader, TopicSnapshot, Verdict,
+    is_marker,
 };
-use tokio::time::Instant;
+use tokio::sync::SemaphorePermit;
+use tokio::time::{Instant, timeout_at};
 
 use crate::counts::{CommitId, RecordCounts};
 use crate::dead_letters::DeadLetters;
@@ -46,7 +48,7 @@ use crate::time_order::TimeOrder;
 use crate::tombstones::TombstoneWatch;
 use crate::{
     JobContext, JobError, JobWriter, OpenedWriter, Rejection, SessionPolicy, TopicHistory,
-    Warnings, shorten, topics,
+    Warnings, shorten, tables, topics,
 };
 
 const POLL_WAIT: Duration = Duration::from_millis(200);
@@ -91,6 +93,13 @@ pub(crate) struct Session<'a> {
     refresh_due: Instant,
     /// When the session must end to get a new token for the owner, in Unix milliseconds.
     login_due_ms: i64,
+    /// The end offsets up to which the session reads before it commits, whatever the commit
+    /// interval. At first they are those of the topic's backlog.
+    backlog_ends: Option<Offsets>,
+    /// The end offsets at the last refresh.
+    known_ends: Offsets,
+    /// The permit to hold uncommitted records, if each of the job's topics has its own table.
+    activity: Option<SemaphorePermit<'a>>,
 }
 
 impl<'a> Session<'a> {
@@ -120,6 +129,7 @@ impl<'a> Session<'a> {
         };
 
         // Open the output with the owner's credentials.
+        let _activity = tables::activate(runner).await;
         let registry = runtime.config.registry.as_ref();
         let context = JobContext {
             id: job.id,
@@ -171,6 +181,9 @@ impl<'a> Session<'a> {
             policy,
             reader: TopicReader::new(login.client, topic),
             cursor,
+            backlog_ends: Some(topic.end_offsets()),
+            known_ends: Offsets::new(),
+            activity: None,
             context,
             order: None,
             tombstones: policy
@@ -224,9 +237,6 @@ impl<'a> Session<'a> {
         self.trim_buffer(self.committed.get(&BUFFER_PARTITION).copied())
             .await?;
 
-        // The backlog is committed as soon as it has been read, without waiting for the commit
-        // interval.
-        let mut backlog_ends = Some(self.context.topic.end_offsets());
         let began = Instant::now();
         while !self.must_end(began) {
             if Instant::now() >= self.refresh_due {
@@ -234,6 +244,11 @@ impl<'a> Session<'a> {
                     Ok(topic) => self.follow(&topic).await?,
                     Err(error) => return self.fail_reading(error).await,
                 }
+            }
+
+            if self.runner.has_separate_tables() && self.activity.is_none() {
+                self.wait_for_work().await;
+                continue;
             }
 
             let polled = self.poll_round().await;
@@ -259,18 +274,71 @@ impl<'a> Session<'a> {
                 Err(error) => return self.fail_reading(error).await,
             }
 
-            let has_finished_backlog = backlog_ends
-                .take_if(|ends| self.has_reached(ends))
-                .is_some();
+            let has_finished_backlog = self.finish_backlog();
             if has_finished_backlog || self.writer.is_full() || Instant::now() >= self.commit_due {
                 self.commit().await?;
                 self.runner.set_state(&name, JobState::Running, None);
+                self.deactivate();
             }
         }
 
         self.commit().await?;
         self.report_caught_up(ANY_ADVANCE_MS);
         Ok(())
+    }
+
+    /// Returns whether the session has just read all of its backlog.
+    fn finish_backlog(&mut self) -> bool {
+        let ends = self.backlog_ends.as_ref();
+        let is_finished = ends.is_some_and(|ends| self.has_reached(ends));
+        if is_finished {
+            self.backlog_ends = None;
+        }
+        is_finished
+    }
+
+    /// Takes the permit to read if a commit is due and has records. Otherwise waits until the next
+    /// refresh at the latest. See [`tables`].
+    async fn wait_for_work(&mut self) {
+        self.report_missing_records();
+        self.finish_backlog();
+        let has_records = !self.has_reached(&self.known_ends);
+        if has_records && Instant::now() >= self.commit_due {
+            self.backlog_ends = Some(self.known_ends.clone());
+        }
+
+        let runner = self.runner;
+        if self.backlog_ends.is_some() {
+            tokio::select! {
+                permit = tables::activate(runner) => self.activity = permit,
+                () = runner.stop_requested() => {}
+            }
+            self.commit_due = Instant::now() + self.writer.commit_interval();
+        } else if has_records {
+            let due = self.refresh_due.min(self.commit_due);
+            let _ = timeout_at(due, runner.stop_requested()).await;
+        } else {
+            let name = &self.context.topic.name;
+            if runner.state_of(name) != JobState::Running {
+                runner.set_state(name, JobState::Running, None);
+            }
+            let _ = timeout_at(self.refresh_due, runner.stop_requested()).await;
+        }
+    }
+
+    /// Gives the permit to read to the next table, and frees the records that were fetched ahead.
+    fn deactivate(&mut self) {
+        if self.activity.take().is_none() {
+            return;
+        }
+
+        self.held.clear();
+        if let Some(order) = &mut self.order {
+            *order = TimeOrder::default();
+        }
+        for (&partition, &position) in self.cursor.positions() {
+            self.reader.assign(partition, position..i64::MAX);
+        }
     }
 
     /// Returns whether the job is stopping, the owner's token must be renewed, or the session has
@@ -316,6 +384,7 @@ impl<'a> Session<'a> {
         );
         set_committed_offsets(&mut lock(&self.runner.status), &topic.name, &self.committed);
 
+        self.known_ends = topic.end_offsets();
         self.refresh_due = Instant::now() + REFRESH_INTERVAL;
         self.writer.maintain(&topic.start_offsets()).await
     }
@@ -445,7 +514,7 @@ impl<'a> Session<'a> {
             && let Some(first) = report.rejections.first()
         {
             self.advance(&chunk, first.index);
-            self.counts.written += first.index as u64;
+            self.counts.written += count_rows(&chunk.records[..first.index]);
             let rejection = self.describe(&chunk, first);
             let remedy = self.policy.rejection_remedy(&self.context.spec);
             if is_single_partition {
@@ -467,8 +536,9 @@ impl<'a> Session<'a> {
             None => chunk.records.len(),
         };
         self.advance(&chunk, done);
-        self.counts.written += (done - report.rejections.len()) as u64;
-        self.counts.rejected += report.rejections.len() as u64;
+        let rejected = report.rejections.len() as u64;
+        self.counts.written += count_rows(&chunk.records[..done]).saturating_sub(rejected);
+        self.counts.rejected += rejected;
 
         if let Some(interruption) = report.interruption {
             if let Some(error) = interruption.error {
@@ -556,8 +626,12 @@ impl<'a> Session<'a> {
         self.writer
             .set_fingerprints(self.cursor.fingerprints().clone());
 
-        // The sessions of a job with several topics share one output, so they commit one at a time.
-        let commit_guard = self.runner.committing.lock().await;
+        // Sessions that share an output commit one at a time.
+        let commit_guard = if self.runner.has_separate_tables() {
+            None
+        } else {
+            Some(self.runner.committing.lock().await)
+        };
         let report = self.writer.commit(&offsets).await?;
         drop(commit_guard);
         self.trim_buffer(offsets.get(&BUFFER_PARTITION).copied())
@@ -633,11 +707,19 @@ impl<'a> Session<'a> {
     }
 
     fn report_warnings(&self, warnings: Warnings) {
+        let with_table = |warning: String| {
+            if self.runner.has_separate_tables() {
+                format!("{}: {warning}", self.context.topic.name)
+            } else {
+                warning
+            }
+        };
+
         let mut status = lock(&self.runner.status);
-        if let Some(loss) = warnings.loss {
+        if let Some(loss) = warnings.loss.map(with_table) {
             report_loss(&mut status, &loss);
         }
-        if let Some(latest) = warnings.settings {
+        if let Some(latest) = warnings.settings.map(with_table) {
             status.warning = Some(add_warning(status.warning.as_deref(), shorten(&latest)));
         }
     }
@@ -646,6 +728,11 @@ impl<'a> Session<'a> {
     /// Does so only if the time advances by more than `step_ms` and everything that was read is
     /// committed.
     fn report_caught_up(&self, step_ms: i64) {
+        // The status has one such time, which would hide that another table is far behind.
+        if self.runner.has_separate_tables() {
+            return;
+        }
+
         let Some(latest_ms) = self
             .tombstones
             .as_ref()
@@ -661,6 +748,11 @@ impl<'a> Session<'a> {
             status.caught_up_ms = Some(latest_ms);
         }
     }
+}
+
+/// Counts the records that are not a capture's markers.
+fn count_rows(records: &[Record]) -> u64 {
+    records.iter().filter(|record| !is_marker(record)).count() as u64
 }
 
 /// Returns whether the topic `name`, which a session of `job` reads, is a pipeline's buffer. The

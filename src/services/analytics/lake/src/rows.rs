@@ -33,6 +33,8 @@ pub(crate) struct RowOptions {
     pub registry: Option<RegistryClient>,
     pub rules: Arc<SinkRules>,
     pub stops_at_rejection: bool,
+    /// Whether the table is one of all the tables of a capture, which share their settings.
+    pub is_one_of_capture: bool,
     /// The topic's end offsets when the sink started. The table's first columns come from a sample
     /// up to these offsets, so some columns may occur only in records that the sink has not read
     /// yet.
@@ -284,7 +286,7 @@ impl RowDecoder {
         let unmatched = options
             .rules
             .unmatched_paths(options.registry.clone(), records);
-        if !unmatched.is_empty() {
+        if !unmatched.is_empty() && !options.is_one_of_capture {
             self.warning.get_or_insert(format!(
                 "these fields of --exclude or --type were not in the first records: {}",
                 unmatched.join(", ")
@@ -362,6 +364,7 @@ impl RowOptions {
             event_times: sources(true),
             partition_values: sources(false),
             promotes_types: spec.iceberg.is_some(),
+            has_time_type: spec.iceberg.is_some(),
             has_overflow: spec.schema_mode == SchemaMode::AddColumns,
             decodes_keys: spec.decode_keys,
             merges: spec.mode == SinkMode::Merge,
@@ -377,6 +380,7 @@ impl RowOptions {
             registry: None,
             rules: Arc::new(rules),
             stops_at_rejection: false,
+            is_one_of_capture: spec.capture.is_some(),
             sampled_ends: Offsets::new(),
             partitioning,
             omits_partition_columns: spec.iceberg.is_none(),

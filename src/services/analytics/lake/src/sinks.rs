@@ -5,10 +5,15 @@
 //! changes a sink, and `open` each time that the sink starts or retries. `open` connects to the
 //! table, reads the offsets stored in it, and returns a [`SinkWriter`]. A *merge* is a sink that
 //! keeps the latest row of each key.
+//!
+//! The sink of a capture has a table for each of the capture's topics. The runtime calls `open` for
+//! each topic, which then differs from the only topic of an ordinary merge just in its table's
+//! name.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use tailwater_analytics_api::{JobKind, JobOutput, JobSpec, SinkMode, SinkSpec};
@@ -16,7 +21,7 @@ use tailwater_jobs::{
     JobContext, JobError, JobType, OpenedWriter, Secrets, SessionPolicy, TopicHistory,
 };
 use tailwater_service::Caller;
-use tailwater_source::TopicReader;
+use tailwater_source::{Record, TopicReader, is_marker};
 
 use crate::committer::{Committer, TableOptions, only_appends};
 use crate::delta::DeltaCommitter;
@@ -29,6 +34,8 @@ use crate::rows::{RowDecoder, RowOptions};
 use crate::writer::SinkWriter;
 
 const COMMIT_INTERVALS_MS: RangeInclusive<u64> = 100..=86_400_000;
+/// The time for checking a new sink's catalog and bucket.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The [`JobType`] of sinks.
 #[derive(Debug, Clone)]
@@ -113,6 +120,16 @@ impl Sinks {
 }
 
 impl Destination {
+    /// Checks that the catalog and the bucket accept the sink's credentials, and its writes.
+    async fn probe(self) -> Result<()> {
+        match self {
+            Self::Iceberg(catalog) => catalog.probe().await,
+            Self::Delta(location) | Self::Plain(location) => {
+                location.check_conditional_writes().await
+            }
+        }
+    }
+
     pub(crate) async fn open(self, options: TableOptions) -> Result<Box<dyn Committer>> {
         Ok(match self {
             Self::Iceberg(catalog) => Box::new(IcebergCommitter::open(*catalog, options).await?),
@@ -122,8 +139,9 @@ impl Destination {
     }
 }
 
-/// Checks that a sink's settings fit together, and returns them with the options for its rows.
-fn settings(job: &JobSpec) -> Result<(&SinkSpec, RowOptions)> {
+/// Checks that a sink's settings fit together, and returns those for the table of `job.topic` with
+/// the options for its rows.
+fn settings(job: &JobSpec) -> Result<(SinkSpec, RowOptions)> {
     let JobOutput::Sink(spec) = &job.output else {
         return Err(JobError::Invalid(format!("{} is not a sink", job.name)));
     };
@@ -133,10 +151,11 @@ fn settings(job: &JobSpec) -> Result<(&SinkSpec, RowOptions)> {
             spec.commit_interval_ms
         )));
     }
+    check_capture(spec)?;
     if spec.removes_files() && spec.parquet.is_some() {
         return Err(only_appends());
     }
-    if spec.mode != SinkMode::Append && job.has_several_topics() {
+    if spec.mode != SinkMode::Append && job.has_several_topics() && spec.capture.is_none() {
         return Err(JobError::Invalid(
             "--mode merge and --mode overwrite need a single topic".to_owned(),
         ));
@@ -146,7 +165,43 @@ fn settings(job: &JobSpec) -> Result<(&SinkSpec, RowOptions)> {
             "--order-by-timestamp needs --mode merge".to_owned(),
         ));
     }
-    Ok((spec, RowOptions::new(spec, &job.topic)?))
+
+    // The sink of a capture is validated with its pattern as the topic, which stands for any table.
+    let table = spec.for_topic(&job.topic.replace('*', "any"));
+    Ok((table, RowOptions::new(spec, &job.topic)?))
+}
+
+/// Checks the settings that concern the sink of a capture.
+fn check_capture(spec: &SinkSpec) -> Result<()> {
+    let mistake = match &spec.capture {
+        None if spec.namespace.is_some() => "--namespace needs --capture",
+        None => return Ok(()),
+        Some(name) if name.is_empty() => "--capture needs the name of a capture",
+        Some(_) if spec.mode != SinkMode::Merge => "--capture needs --mode merge",
+        Some(_) if spec.table.is_some() || spec.iceberg.is_some() != spec.namespace.is_some() => {
+            "--capture needs either --iceberg with --namespace, or --delta"
+        }
+        Some(_) => return Ok(()),
+    };
+    Err(JobError::Invalid(mistake.to_owned()))
+}
+
+/// Returns records from both ends of the topic, from which a new table gets its columns.
+///
+/// A merge gets none from a capture's topic. There a later record may have other names and types,
+/// which the table must get only with the marker that announces them.
+async fn sample(spec: &SinkSpec, context: &JobContext) -> Result<Vec<Record>> {
+    if spec.capture.is_some() {
+        return Ok(Vec::new());
+    }
+
+    let mut reader = TopicReader::new(context.connect().await?, &context.topic);
+    let mut records = reader.sample().await?;
+    if spec.mode == SinkMode::Merge && records.iter().any(is_marker) {
+        return Ok(Vec::new());
+    }
+    records.retain(|record| !is_marker(record));
+    Ok(records)
 }
 
 /// Checks the table of a merge that has nothing from the topic yet. Returns a warning if the table
@@ -191,10 +246,38 @@ impl JobType for Sinks {
 
     async fn validate(&self, job: &JobSpec, _caller: &Caller) -> Result<()> {
         let (spec, _) = settings(job)?;
-        let destination = self.destination(spec).await;
+        if spec
+            .capture_topics()
+            .is_some_and(|pattern| pattern != job.topic)
+        {
+            return Err(JobError::Invalid(
+                "only a sink without a topic can have a capture".to_owned(),
+            ));
+        }
+
+        let destination = self.destination(&spec).await;
         destination
             .map(drop)
             .map_err(|error| JobError::Invalid(error.to_string()))
+    }
+
+    async fn probe(&self, job: &JobSpec) -> Result<()> {
+        let (mut spec, _) = settings(job)?;
+
+        // The tables of a capture do not exist yet, so check their parent directory.
+        if let Some(sink) = job.capture_sink() {
+            spec.delta.clone_from(&sink.delta);
+        }
+
+        let destination = self.destination(&spec).await?;
+        let probing = tokio::time::timeout(PROBE_TIMEOUT, Box::pin(destination.probe()));
+        match probing.await {
+            Ok(outcome) => outcome.map_err(JobError::into_rejection),
+            Err(_) => Err(JobError::Invalid(format!(
+                "the catalog or the bucket has not responded within {} seconds; check its address",
+                PROBE_TIMEOUT.as_secs()
+            ))),
+        }
     }
 
     async fn open(&self, context: JobContext) -> Result<OpenedWriter> {
@@ -230,23 +313,21 @@ impl JobType for Sinks {
         // A new table gets its columns from a sample of the whole topic.
         let sample = match committer.schema() {
             Some(_) => Vec::new(),
-            None => {
-                Box::pin(TopicReader::new(context.connect().await?, &context.topic).sample())
-                    .await?
-            }
+            None => Box::pin(sample(&spec, &context)).await?,
         };
 
         rows.registry.clone_from(&context.registry);
         rows.sampled_ends = context.topic.end_offsets();
         rows.stops_at_rejection = context.stops_at_rejection();
-        Arc::make_mut(&mut rows.rules).has_topic = context.is_one_of_several;
+        Arc::make_mut(&mut rows.rules).has_topic =
+            context.is_one_of_several && spec.capture.is_none();
         let mut decoder = RowDecoder::new(rows, sample);
         decoder.warning = warning;
 
-        let mut writer = SinkWriter::new(spec, committer, decoder)?;
+        let mut writer = SinkWriter::new(&spec, committer, decoder)?;
         writer.start = start;
         writer.unsealed = must_seal.then_some(opener);
-        Box::pin(writer.prepare_order(spec, &context)).await?;
+        Box::pin(writer.prepare_order(&spec, &context)).await?;
         Ok(OpenedWriter {
             warnings: writer.take_warnings(),
             writer: Box::new(writer),

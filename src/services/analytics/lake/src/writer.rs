@@ -18,7 +18,7 @@ use async_trait::async_trait;
 use tailwater_analytics_api::{SinkMode, SinkSpec};
 use tailwater_jobs::{CommitReport, JobContext, JobError, JobWriter, Warnings, WriteReport};
 use tailwater_service::lock;
-use tailwater_source::{Fingerprints, Offsets, Record, RecordChunk};
+use tailwater_source::{Fingerprints, Offsets, Record, RecordChunk, is_marker};
 
 use crate::committer::{Committer, Operation, Rollback};
 use crate::compaction;
@@ -139,6 +139,29 @@ impl SinkWriter {
         self.use_table_schema()
     }
 
+    /// Adds records, among which there is no marker, to the next commit.
+    async fn write_records(&mut self, chunk: Arc<RecordChunk>) -> Result<WriteReport> {
+        let Some(merger) = self.merger.clone() else {
+            return self.write_rows(chunk).await;
+        };
+
+        // Classify the records as changes, and convert the upserts among them to rows.
+        let upserts = with_locked(&merger, move |merger| merger.classify(&chunk)).await?;
+        let report = self.write_rows(Arc::new(upserts)).await?;
+
+        // Add the metadata columns even if the chunk has no upserts, because deletes need them too.
+        let required = lock(&self.decoder).required_schema();
+        if let Some(schema) = required {
+            self.set_schema(schema).await?;
+        }
+
+        let rejections = with_locked(&merger, |merger| merger.apply(report.rejections)).await?;
+        Ok(WriteReport {
+            rejections,
+            ..report
+        })
+    }
+
     /// Converts records to rows, for the merger if there is one and otherwise for the next files.
     async fn write_rows(&mut self, chunk: Arc<RecordChunk>) -> Result<WriteReport> {
         let mut next = 0;
@@ -256,25 +279,37 @@ impl JobWriter for SinkWriter {
     }
 
     async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<WriteReport> {
-        let Some(merger) = self.merger.clone() else {
-            return self.write_rows(chunk).await;
-        };
-
-        // Classify the records as changes, and convert the upserts among them to rows.
-        let upserts = with_locked(&merger, move |merger| merger.classify(&chunk)).await?;
-        let report = self.write_rows(Arc::new(upserts)).await?;
-
-        // Add the metadata columns even if the chunk has no upserts, because deletes need them too.
-        let required = lock(&self.decoder).required_schema();
-        if let Some(schema) = required {
-            self.set_schema(schema).await?;
+        if !chunk.records.iter().any(is_marker) {
+            return self.write_records(chunk).await;
         }
 
-        let rejections = with_locked(&merger, |merger| merger.apply(report.rejections)).await?;
-        Ok(WriteReport {
-            rejections,
-            ..report
-        })
+        // Divide the chunk into single markers, and the runs of records between them.
+        let stops_at_rejection = lock(&self.decoder).options.stops_at_rejection;
+        let parts = chunk
+            .records
+            .chunk_by(|record, next| !is_marker(record) && !is_marker(next));
+        let mut report = WriteReport::default();
+        let mut start = 0;
+        for part in parts {
+            let written = if is_marker(&part[0]) {
+                WriteReport::default()
+            } else {
+                let records = part.to_vec();
+                self.write_records(Arc::new(RecordChunk { records, ..*chunk }))
+                    .await?
+            };
+
+            report.overflowed += written.overflowed;
+            for mut rejection in written.rejections {
+                rejection.index += start;
+                report.rejections.push(rejection);
+            }
+            if stops_at_rejection && !report.rejections.is_empty() {
+                break;
+            }
+            start += part.len();
+        }
+        Ok(report)
     }
 
     async fn commit(&mut self, offsets: &Offsets) -> Result<CommitReport> {

@@ -333,7 +333,8 @@ impl JobType for Pipelines {
 
     async fn validate(&self, spec: &JobSpec, caller: &Caller) -> Result<()> {
         if let Some(sink) = derived::sink(spec, &spec.name) {
-            return self.sinks.validate(&sink, caller).await;
+            self.sinks.validate(&sink, caller).await?;
+            return self.sinks.probe(&sink).await;
         }
         let output = settings(spec).output.clone();
         let secrets = self.secrets.clone();

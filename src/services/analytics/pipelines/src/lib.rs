@@ -54,6 +54,7 @@ mod changes;
 mod derived;
 mod http;
 mod job_type;
+mod markers;
 mod moved_keys;
 mod mqtt;
 mod outputs;

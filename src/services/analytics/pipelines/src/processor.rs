@@ -25,6 +25,7 @@ use uuid::Uuid;
 
 use crate::changes::{CheckedSteps, REMEDY, describe};
 use crate::derived::{self, reword_error, settings};
+use crate::markers::{MarkerBypass, PassedMarkers};
 use crate::{Item, Result, Source, sources};
 
 const STATE_KEY: &[u8] = b"pipeline";
@@ -49,18 +50,22 @@ pub fn open(context: &ProcessorContext) -> Result<Box<dyn Processor>> {
         .collect();
     let chain = tailwater_transforms::open_chain(context, programs, vec![topic.clone()]);
     let chain = CheckedSteps::wrap(context, chain, &topic);
+    let chain: Box<dyn Processor> = Box::new(MarkerBypass::new(spec, chain, &topic));
     if let PipelineSource::Topics(_) = settings(spec).source {
         return Ok(chain);
     }
 
     let reader = match derived::capture(spec) {
         Some(mut capture) => {
-            // Turn automatic snapshots off if the output would repeat their rows, unless the user
-            // has set `auto_snapshot`.
-            if let Some(cdc) = capture.capture_mut()
-                && !derived::tolerates_repeated_rows(settings(spec))
-            {
-                cdc.auto_snapshot.get_or_insert(false);
+            // Choose `auto_snapshot` unless the user has set it. It is off if the output would
+            // repeat the rows, and on if only a reload can give the output renamed or filled
+            // columns.
+            if let Some(cdc) = capture.capture_mut() {
+                if !derived::tolerates_repeated_rows(settings(spec)) {
+                    cdc.auto_snapshot.get_or_insert(false);
+                } else if PassedMarkers::of(spec) != PassedMarkers::All {
+                    cdc.auto_snapshot.get_or_insert(true);
+                }
             }
             let changes = Outputs::detached(capture.written_topics());
             Reader::Capture(

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tailwater_jobs::Rejection;
-use tailwater_source::{Fingerprints, Offsets, Record, RecordChunk, SourceError};
+use tailwater_source::{Fingerprints, Offsets, Record, RecordChunk, SourceError, is_marker};
 use tantivy::{IndexWriter, Term};
 
 use crate::decoder::RecordDecoder;
@@ -139,7 +139,9 @@ impl Indexer {
                     return Ok(());
                 }
             }
-            self.add(chunk.partition, record, converted.ok())?;
+            if !is_marker(record) {
+                self.add(chunk.partition, record, converted.ok())?;
+            }
             self.payload
                 .offsets
                 .insert(chunk.partition, record.offset.saturating_add(1));

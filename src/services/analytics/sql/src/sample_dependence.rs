@@ -23,6 +23,7 @@ use datafusion::logical_expr::{self, ExprSchemable as _, LogicalPlan, Operator};
 use datafusion::sql::sqlparser::ast::{
     BinaryOperator, Expr, OrderByKind, Query, Select, SelectItem, Statement, Visit as _, Visitor,
 };
+use tailwater_analytics_api::ColumnChanges;
 
 use crate::dialect::normalized;
 use crate::tables::{RecordSelection, TopicTable};
@@ -129,16 +130,37 @@ impl FieldReferences {
     /// with a placeholder. A query must not return the placeholder as data. The event has the row
     /// in its field `after`, which may be inside `payload`.
     pub(crate) fn omitted_value(&self, unchanged: &[String]) -> Option<String> {
-        let is_named = |name: &str| self.last_names.contains(&name.to_lowercase());
-        let reads_whole_row = self.has_wildcard || is_named("after") || is_named("payload");
-        let field = unchanged
-            .iter()
-            .find(|field| reads_whole_row || is_named(field))?;
+        let field = unchanged.iter().find(|field| self.may_read(field))?;
         Some(format!(
             "an update has a placeholder for the unchanged value of {field:.100}, which latest() \
              cannot replace; select only other fields, or set REPLICA IDENTITY FULL on the source \
              table and take a new snapshot"
         ))
+    }
+
+    /// Returns a message if a continuous query may read a column that the source has changed. Such
+    /// a query has fixed columns, and keeps only the values that it has already read.
+    pub(crate) fn changed_column(&self, topic: &str, changes: &ColumnChanges) -> Option<String> {
+        let mut removed = changes.dropped.iter().chain(changes.renamed.keys());
+        let mut added = changes.renamed.values().chain(&changes.filled);
+        if let Some(column) = added.find(|column| self.may_read(column)) {
+            return Some(format!(
+                "the table of {topic} has renamed or filled column {column:.100}, which its \
+                 earlier rows lack here until `tailwater cdc snapshot` has read them again"
+            ));
+        }
+
+        let column = removed.find(|column| self.may_read(column))?;
+        Some(format!(
+            "the table of {topic} has renamed or dropped column {column:.100}, so later rows have \
+             null there; create the view again without it, and run `tailwater cdc snapshot`"
+        ))
+    }
+
+    /// Returns whether the statement may read a field of the row in a change event.
+    fn may_read(&self, field: &str) -> bool {
+        let is_named = |name: &str| self.last_names.contains(&name.to_lowercase());
+        self.has_wildcard || is_named("after") || is_named("payload") || is_named(field)
     }
 
     /// Returns the bare names that are not columns of `table`.

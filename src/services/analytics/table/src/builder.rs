@@ -28,7 +28,7 @@ use crate::inference::payload;
 use crate::metadata::MetadataColumn;
 use crate::names::ColumnNames;
 use crate::overflow::Overflow;
-use crate::retyping::misread_field;
+use crate::retyping::{misread_field, numeric_time_column};
 use crate::rules::FilteringDecoder;
 use crate::struct_columns::StructColumns;
 use crate::{AppendError, SinkRules, TableSchema};
@@ -406,7 +406,9 @@ impl BatchBuilder {
             Some(rows.row_type(schema.value_type(payload(record).as_deref())))
         });
         let declared = declared.unwrap_or_default();
-        if let Some(reason) = misread_field(self.schema.fields(), &declared, "", rules) {
+        let columns = self.schema.fields();
+        let misread = misread_field(columns, &declared, "", rules);
+        if let Some(reason) = misread.or_else(|| numeric_time_column(columns, rows)) {
             return Err(AppendError::Rejected(reason).into());
         }
 

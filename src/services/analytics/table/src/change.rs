@@ -31,7 +31,7 @@ use serde_json::{Value, json};
 use tailwater_schema::{ValueType, schema_id_header, split_schema_id, subject_name};
 use tailwater_source::{DecodedValue, Record, RegistryClient, SourceError, ValueDecoder};
 
-use crate::connect::{self, LogicalTypes};
+use crate::connect::{self, LogicalTypes, ZonelessType};
 use crate::error::excerpt;
 use crate::inference::latest_schema;
 use crate::rules::RawMembers;
@@ -119,17 +119,17 @@ impl Change {
 }
 
 /// The parts of a key or value.
-struct Parts<'a> {
+pub(crate) struct Parts<'a> {
     /// The schema in the wrapper of Connect's JSON converter.
-    schema: Option<&'a str>,
+    pub(crate) schema: Option<&'a str>,
     /// The content of that wrapper, or everything.
-    payload: &'a [u8],
+    pub(crate) payload: &'a [u8],
     /// The operation, if the payload is an envelope.
-    operation: Option<&'a str>,
+    pub(crate) operation: Option<&'a str>,
     /// The envelope's `source`.
     source: Option<&'a str>,
     /// The new row, if there is one.
-    row: Option<&'a [u8]>,
+    pub(crate) row: Option<&'a [u8]>,
 }
 
 impl<'a> Parts<'a> {
@@ -188,7 +188,7 @@ impl<'a> Parts<'a> {
     }
 
     /// Splits a key or value. Anything that is neither a wrapper nor an envelope is the row itself.
-    fn new(mut payload: &'a [u8]) -> Self {
+    pub(crate) fn new(mut payload: &'a [u8]) -> Self {
         let parse =
             |json| serde_json::from_slice::<BTreeMap<&str, &RawValue>>(json).unwrap_or_default();
         let mut members = parse(payload);
@@ -303,6 +303,9 @@ pub struct ChangeDecoder {
     suspected_decimal: Option<String>,
     /// Whether the last decoded record was an envelope.
     was_envelope: bool,
+    /// Whether the snapshot rows and inserts of a table without a key get their offset as the key.
+    /// The updates and deletes of such a table are still rejected.
+    pub appends_keyless_rows: bool,
 }
 
 impl ChangeDecoder {
@@ -318,6 +321,7 @@ impl ChangeDecoder {
             registry,
             suspected_decimal: None,
             was_envelope: false,
+            appends_keyless_rows: false,
         }
     }
 
@@ -365,8 +369,15 @@ impl ChangeDecoder {
 
         let unchanged = parts.unchanged_names(&row, record);
         check_unchanged(record, &unchanged)?;
+
+        let is_insert = matches!(parts.operation, Some("r" | "c"));
+        let key = if self.appends_keyless_rows && is_insert && record.key.is_none() {
+            format!("offset {}", record.offset)
+        } else {
+            self.key(record)?
+        };
         Ok(Change::Upsert {
-            key: self.key(record)?,
+            key,
             unchanged,
             old_key: header(record, OLD_KEY_HEADER).map(key_text),
         })
@@ -377,7 +388,7 @@ impl ChangeDecoder {
     /// # Errors
     /// [`SourceError::Registry`].
     pub fn is_truncate(&mut self, record: &Record) -> Result<bool, SourceError> {
-        if record.key.is_some() {
+        if record.key.is_some() || record.value.is_none() {
             return Ok(false);
         }
         match self.decode(record) {
@@ -559,9 +570,24 @@ pub(crate) struct RowExtractor {
     pub(crate) connect_type: Option<ValueType>,
     /// Whether the caller has accepted the last schema.
     pub(crate) is_checked: bool,
+    /// The fields whose times and intervals stay numbers.
+    numeric_fields: Vec<String>,
 }
 
 impl RowExtractor {
+    /// Creates an extractor that leaves the times and intervals in `numeric_fields` as numbers.
+    pub(crate) fn new(numeric_fields: Vec<String>) -> Self {
+        Self {
+            numeric_fields,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the fields of the last row that have a [`ZonelessType`].
+    pub(crate) fn zoneless(&self) -> impl Iterator<Item = (&str, ZonelessType)> {
+        self.logical.zoneless(self.is_envelope)
+    }
+
     /// Returns the new row, in which unchanged fields are null, or `None` if the value has none.
     pub(crate) fn extract<'a>(
         &mut self,
@@ -642,7 +668,7 @@ impl RowExtractor {
             if unchanged.contains(&position) {
                 row.fields.insert(name, None);
             } else {
-                let converted = self.logical.convert_with_times(&name, json.get());
+                let converted = self.logical.convert_except_intervals(&name, json.get());
                 row.fields.insert(
                     name,
                     Some(converted.unwrap_or_else(|| json.get().to_owned())),
@@ -680,10 +706,11 @@ impl RowExtractor {
             schema_id,
             connect_schema: parts.schema.map(str::to_owned),
             is_envelope,
-            ..Self::default()
+            ..Self::new(std::mem::take(&mut self.numeric_fields))
         };
         if let Some(Ok(schema)) = parts.schema.map(str::parse) {
             self.logical = LogicalTypes::of_connect(&schema, is_envelope);
+            self.logical.keep_numbers(&self.numeric_fields);
             self.connect_type = Some(self.row_type(connect::value_type(&schema)))
                 .filter(|row_type| matches!(row_type, ValueType::Struct(_)));
         } else if let Some(Ok(schema)) = value
@@ -692,6 +719,7 @@ impl RowExtractor {
             .map(|writer| writer.schema.canonical().parse())
         {
             self.logical = LogicalTypes::of_avro(&schema, is_envelope);
+            self.logical.keep_numbers(&self.numeric_fields);
         }
     }
 

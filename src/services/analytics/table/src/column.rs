@@ -109,7 +109,7 @@ impl RowContext {
 /// The values of a column. Variable-length values have one more offset than rows.
 #[derive(Debug)]
 enum Values {
-    /// Integers, booleans, dates and timestamps.
+    /// Integers, booleans, dates, times and timestamps.
     Integer(Vec<i64>),
     Float(Vec<f64>),
     Decimal {
@@ -172,6 +172,7 @@ impl Column {
             | T::Int32
             | T::Int64
             | T::Date32
+            | T::Time64(TimeUnit::Microsecond)
             | T::Timestamp(TimeUnit::Microsecond, _) => Values::Integer(Vec::new()),
             T::Float32 | T::Float64 => Values::Float(Vec::new()),
             &T::Decimal128(precision @ 1..=38, scale) => Values::Decimal {

@@ -5,6 +5,9 @@
 //! these names from the schema of a row, or of an *envelope* (Debezium's change event, with the row
 //! in `before` and `after`). It then corrects the columns' types, and converts each value to the
 //! JSON that such a column reads, for example `19753` to `"2024-01-31"`.
+//!
+//! The names are listed under "Temporal types" in
+//! <https://debezium.io/documentation/reference/stable/connectors/postgresql.html>.
 
 use std::collections::BTreeMap;
 
@@ -17,6 +20,14 @@ use tailwater_schema::ValueType;
 
 const MICROS_PER_MILLI: i64 = 1000;
 const MICROS_PER_DAY: i64 = 86_400_000_000;
+
+/// A temporal type that a [`ValueType`] does not tell from a timestamp with a zone, or from text.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ZonelessType {
+    Timestamp,
+    Time,
+    Interval,
+}
 
 /// The representation of a logical type in JSON.
 #[derive(Debug, Clone, Copy)]
@@ -31,13 +42,23 @@ enum Encoding {
     WideDecimal(Option<i64>),
     /// Days since 1970.
     Days,
+    /// A date in ISO 8601, followed by a `Z`.
+    IsoDate,
     Millis,
     Micros,
     Nanos,
+    /// A timestamp with an offset.
     Rfc3339,
-    /// A time without a date, in units of this many microseconds. In a data lake table it stays a
-    /// number.
+    /// A timestamp without a zone in ISO 8601, followed by a `Z` all the same.
+    IsoTimestamp,
+    /// Kafka Connect's own timestamp, in milliseconds.
+    ConnectTimestamp,
+    /// A time without a date, in units of this many nanoseconds.
     Time(u32),
+    /// A time without a date in ISO 8601, followed by a `Z`.
+    IsoTime,
+    /// An interval, in units of this many nanoseconds.
+    Duration(u32),
     /// A bit string, as little-endian bytes. It stays bytes, because the bytes do not show the
     /// number of bits.
     Bits,
@@ -69,12 +90,17 @@ impl Encoding {
         let parameter = |name: &str| schema["parameters"][name].as_str();
         Some(match name {
             "io.debezium.time.Date" | "org.apache.kafka.connect.data.Date" => Self::Days,
-            "io.debezium.time.Timestamp" | "org.apache.kafka.connect.data.Timestamp" => {
-                Self::Millis
-            }
+            "io.debezium.time.IsoDate" => Self::IsoDate,
+            "io.debezium.time.Timestamp" => Self::Millis,
+            "org.apache.kafka.connect.data.Timestamp" => Self::ConnectTimestamp,
+            "io.debezium.time.IsoTimestamp" => Self::IsoTimestamp,
             "io.debezium.data.Bits" => Self::Bits,
-            "io.debezium.time.Time" => Self::Time(1000),
-            "io.debezium.time.MicroTime" => Self::Time(1),
+            "io.debezium.time.Time" | "org.apache.kafka.connect.data.Time" => Self::Time(1_000_000),
+            "io.debezium.time.MicroTime" => Self::Time(1000),
+            "io.debezium.time.NanoTime" => Self::Time(1),
+            "io.debezium.time.IsoTime" => Self::IsoTime,
+            "io.debezium.time.MicroDuration" => Self::Duration(1000),
+            "io.debezium.time.NanoDuration" => Self::Duration(1),
             "io.debezium.time.MicroTimestamp" => Self::Micros,
             "io.debezium.time.NanoTimestamp" => Self::Nanos,
             "io.debezium.time.ZonedTimestamp" => Self::Rfc3339,
@@ -105,9 +131,11 @@ impl Encoding {
             (of, Self::Decimal { precision, scale }) => {
                 *of = ValueType::Decimal { precision, scale }
             }
-            (of, Self::WideDecimal(_)) => *of = ValueType::String,
-            (_, Self::Time(_) | Self::Bits) => {}
-            (of, Self::Days) => *of = ValueType::Date,
+            (of, Self::WideDecimal(_) | Self::Time(_) | Self::IsoTime | Self::Duration(_)) => {
+                *of = ValueType::String
+            }
+            (_, Self::Bits) => {}
+            (of, Self::Days | Self::IsoDate) => *of = ValueType::Date,
             (of, _) => *of = ValueType::Timestamp,
         }
     }
@@ -134,9 +162,12 @@ impl Encoding {
             ))
         };
         let (time, unit) = match self {
-            Self::Rfc3339 | Self::Bits => return None,
-            Self::Time(unit_us) => {
-                return value.as_i64()?.checked_mul(unit_us.into()).map(time_text);
+            Self::Rfc3339 | Self::IsoTimestamp | Self::Bits => return None,
+            Self::IsoDate | Self::IsoTime => {
+                return Some(Value::from(value.as_str()?.strip_suffix('Z')?).to_string());
+            }
+            Self::Time(unit_ns) | Self::Duration(unit_ns) => {
+                return Some(time_text(i128::from(value.as_i64()?) * i128::from(unit_ns)));
             }
             Self::WideDecimal(Some(scale)) => return decimal_text(value, scale),
             Self::WideDecimal(None) => {
@@ -158,7 +189,7 @@ impl Encoding {
                 return Some(BigDecimal::new(unscaled.into(), scale.into()).to_plain_string());
             }
             Self::Days => (scaled(MICROS_PER_DAY)?, "days"),
-            Self::Millis => (scaled(MICROS_PER_MILLI)?, "ms"),
+            Self::Millis | Self::ConnectTimestamp => (scaled(MICROS_PER_MILLI)?, "ms"),
             Self::Micros => (scaled(1)?, "us"),
             Self::Nanos => (timestamp_ns_to_datetime(value.as_i64()?), "ns"),
         };
@@ -173,8 +204,10 @@ impl Encoding {
     }
 }
 
-/// Returns a time as a JSON string. MySQL's can be negative or exceed a day.
-fn time_text(time_us: i64) -> String {
+/// Returns a time or an interval as a JSON string with microseconds. Intervals and MySQL's times
+/// can be negative or exceed a day.
+fn time_text(time_ns: i128) -> String {
+    let time_us = time_ns / 1000;
     let sign = if time_us < 0 { "-" } else { "" };
     let seconds = (time_us / 1_000_000).abs();
     let fraction = (time_us % 1_000_000).abs();
@@ -268,6 +301,32 @@ impl LogicalTypes {
         )
     }
 
+    /// Forgets the logical types of the times and intervals among `fields`, so that their values
+    /// stay numbers.
+    pub(crate) fn keep_numbers(&mut self, fields: &[String]) {
+        self.0.retain(|name, encoding| {
+            !matches!(encoding, Encoding::Time(_) | Encoding::Duration(_)) || !fields.contains(name)
+        });
+    }
+
+    /// Returns the fields that have a [`ZonelessType`].
+    pub(crate) fn zoneless(&self, is_envelope: bool) -> impl Iterator<Item = (&str, ZonelessType)> {
+        self.0.iter().filter_map(move |(name, encoding)| {
+            let zoneless = match encoding {
+                Encoding::Millis | Encoding::Micros | Encoding::Nanos | Encoding::IsoTimestamp => {
+                    ZonelessType::Timestamp
+                }
+                // Debezium uses this type only for columns without a zone. For other connectors it
+                // is an instant.
+                Encoding::ConnectTimestamp if is_envelope => ZonelessType::Timestamp,
+                Encoding::Time(_) | Encoding::IsoTime => ZonelessType::Time,
+                Encoding::Duration(_) => ZonelessType::Interval,
+                _ => return None,
+            };
+            Some((name.as_str(), zoneless))
+        })
+    }
+
     pub(crate) fn is_bits(&self, field: &str) -> bool {
         matches!(self.0.get(field), Some(Encoding::Bits))
     }
@@ -290,15 +349,16 @@ impl LogicalTypes {
 
     /// Converts the JSON of a field, or returns `None` to keep it.
     pub(crate) fn convert(&self, field: &str, json: &str) -> Option<String> {
-        match self.0.get(field)? {
-            Encoding::Time(_) => None,
-            encoding => encoding.convert(&json.parse().ok()?),
-        }
+        self.0.get(field)?.convert(&json.parse().ok()?)
     }
 
-    /// Converts like [`Self::convert`], and also makes text of a time without a date.
-    pub(crate) fn convert_with_times(&self, field: &str, json: &str) -> Option<String> {
-        self.0.get(field)?.convert(&json.parse().ok()?)
+    /// Converts like [`Self::convert`], but keeps an interval as a number. A database must not get
+    /// it as an interval, because Debezium has converted its months to an average length.
+    pub(crate) fn convert_except_intervals(&self, field: &str, json: &str) -> Option<String> {
+        match self.0.get(field)? {
+            Encoding::Duration(_) => None,
+            encoding => encoding.convert(&json.parse().ok()?),
+        }
     }
 }
 

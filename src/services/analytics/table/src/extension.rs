@@ -14,9 +14,10 @@
 
 use std::sync::Arc;
 
-use arrow::datatypes::{DataType, Field, FieldRef, Fields};
+use arrow::datatypes::{DataType, Field, FieldRef, Fields, TimeUnit};
 use tailwater_schema::ValueType;
 
+use crate::connect::ZonelessType;
 use crate::metadata::{JSON, MetadataColumn, list_type, timestamp_type};
 use crate::names::ColumnNames;
 use crate::{SinkRules, TopicTypes};
@@ -283,9 +284,28 @@ impl<'a> SchemaExtension<'a> {
         })
     }
 
+    /// Returns the type of a new column for a database's timestamp without a zone or its time of
+    /// day, unless the user has chosen another.
+    fn zoneless_type(&self, value: &ValueType, path: &str) -> Option<DataType> {
+        let rules = self.sink.filter(|rules| !rules.hints.contains_key(path))?;
+        match (self.types.zoneless.get(path)?, value) {
+            (ZonelessType::Timestamp, ValueType::Timestamp) if rules.has_time_type => {
+                Some(DataType::Timestamp(TimeUnit::Microsecond, None))
+            }
+            (ZonelessType::Time, ValueType::String) if rules.has_time_type => {
+                Some(DataType::Time64(TimeUnit::Microsecond))
+            }
+            _ => None,
+        }
+    }
+
     /// Returns the type of a new column. The caller has already subtracted one from `columns_left`
     /// for it.
     fn data_type(&mut self, value: &ValueType, path: &str, depth: usize) -> DataType {
+        if let Some(data_type) = self.zoneless_type(value, path) {
+            return data_type;
+        }
+
         let json = self.sink.map_or(JSON, |_| DataType::Utf8);
         let chosen = self.chosen_type(value, path);
         match chosen.as_ref().unwrap_or(value) {

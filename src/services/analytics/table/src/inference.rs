@@ -8,16 +8,17 @@
 //! table. A sink that *merges* reads Debezium's change events, and takes its types from the row in
 //! each event. Kafka Connect's *wrapper* is a JSON object with a `schema` and a `payload`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use jiter::{Jiter, NumberAny, NumberInt, Peek};
 use tailwater_schema::{
     RegisteredSchema, RegistryError, SchemaType, ValueType, schema_id_header, split_schema_id,
     subject_name,
 };
-use tailwater_source::{Record, RegistryClient, SourceError};
+use tailwater_source::{Record, RegistryClient, SourceError, template_of};
 
-use crate::change::header;
+use crate::change::{RowExtractor, header};
+use crate::connect::ZonelessType;
 use crate::decimals::DecimalDecoder;
 use crate::extension::{COLUMNS_MAX, DEPTH_MAX, NESTED_FIELDS_MAX};
 use crate::rules::FilteringDecoder;
@@ -51,6 +52,8 @@ pub struct TopicTypes {
     pub(crate) has_key_schema: bool,
     /// The most members that one value has had.
     pub(crate) members_max: usize,
+    /// For a merging sink, the more exact types of some top-level fields in `declared`.
+    pub(crate) zoneless: BTreeMap<String, ZonelessType>,
 }
 
 impl TopicTypes {
@@ -154,6 +157,10 @@ impl TopicTypes {
             if inference.steps > STEPS_MAX || undecodable == UNDECODABLE_MAX {
                 break;
             }
+
+            // A marker's template shows columns that no record may have yet.
+            let template = template_of(record);
+            let record = template.as_ref().unwrap_or(record);
             let value = match decoder.value(record) {
                 Ok(Some(value)) => value,
                 Ok(None) => continue,
@@ -164,6 +171,9 @@ impl TopicTypes {
                 Err(error) => return Err(error),
             };
             inference.steps += value.bytes.len();
+            if let Some(rows) = &decoder.rows {
+                self.add_zoneless(rows);
+            }
 
             // A row in Connect's wrapper has a complete declared type, so nothing is inferred from
             // it.
@@ -220,6 +230,14 @@ impl TopicTypes {
         self.is_unstructured = others > objects;
         self.members_max = inference.members_max;
         Ok(last_payload)
+    }
+
+    fn add_zoneless(&mut self, rows: &RowExtractor) {
+        for (name, zoneless) in rows.zoneless() {
+            if !self.zoneless.contains_key(name) && self.zoneless.len() < ValueType::FIELDS_MAX {
+                self.zoneless.insert(name.to_owned(), zoneless);
+            }
+        }
     }
 
     fn declare(&mut self, declared: ValueType) {

@@ -11,6 +11,8 @@ use arrow::datatypes::{DataType, Fields};
 use tailwater_schema::ValueType;
 
 use crate::SinkRules;
+use crate::change::RowExtractor;
+use crate::connect::ZonelessType;
 use crate::names::ColumnNames;
 
 /// The end of the reason for rejecting a record whose declared type does not suit a column.
@@ -42,6 +44,20 @@ pub(crate) fn misread_field(
             rules,
         )
     })
+}
+
+/// Returns the reason to reject all rows like the last of `rows`, if a time or an interval has a
+/// numeric column. Converting that column to text would mix its numbers with times.
+pub(crate) fn numeric_time_column(columns: &Fields, rows: &RowExtractor) -> Option<String> {
+    let (name, _) = rows.zoneless().find(|(name, zoneless)| {
+        let column = columns.find(name);
+        *zoneless != ZonelessType::Timestamp
+            && column.is_some_and(|(_, column)| column.data_type().is_numeric())
+    })?;
+    Some(format!(
+        "column {name} has numbers, but the field is a time or an interval; to keep storing \
+         numbers, set --type '{name}=long', or else merge into a new table"
+    ))
 }
 
 /// Returns the reason why a column of the `stored` type would misread values of the `declared`

@@ -39,6 +39,8 @@ pub struct SinkRules {
     /// Whether the table's format can widen a column. If not, new columns get the widest type of
     /// their kind.
     pub promotes_types: bool,
+    /// Whether the table's format has a type for a time of day. If not, such a column is text.
+    pub has_time_type: bool,
     /// Whether the table has `_overflow`, or gets it when it is first needed. That JSON column
     /// holds the values that fit no other column.
     pub has_overflow: bool,
@@ -126,6 +128,15 @@ impl SinkRules {
             }
         }
         paths
+    }
+
+    /// Returns the paths that have the hint `long`.
+    fn integer_paths(&self) -> Vec<String> {
+        let integers = self
+            .hints
+            .iter()
+            .filter(|(_, hint)| **hint == ValueType::Int64);
+        integers.map(|(path, _)| path.clone()).collect()
     }
 
     /// Returns the hinted unit of Unix times for a column. A hint whose path differs in case counts
@@ -273,7 +284,7 @@ impl FilteringDecoder {
             rules: rules.filter(|rules| !rules.excluded.is_empty()).cloned(),
             rows: rules
                 .filter(|rules| rules.merges)
-                .map(|_| RowExtractor::default()),
+                .map(|rules| RowExtractor::new(rules.integer_paths())),
         }
     }
 

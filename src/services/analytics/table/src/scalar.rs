@@ -10,8 +10,9 @@ use std::ops::Range;
 use std::sync::LazyLock;
 
 use arrow::array::timezone::Tz;
-use arrow::compute::kernels::cast_utils::{Parser, string_to_datetime};
+use arrow::compute::kernels::cast_utils::{Parser, string_to_datetime, string_to_time_nanoseconds};
 use arrow::datatypes::{DataType, Date32Type, TimeUnit};
+use arrow::temporal_conversions::MICROSECONDS_IN_DAY;
 use jiter::{Jiter, NumberAny, NumberInt, Peek};
 
 use crate::column::RowContext;
@@ -62,6 +63,11 @@ pub(crate) fn integer(
                 .ok()
                 .filter(|text| text.len() == "YYYY-MM-DD".len())?;
             Date32Type::parse(text).map(i64::from)
+        }
+        DataType::Time64(_) => {
+            // Arrow would also accept a leap second, which no table format has.
+            let time_us = string_to_time_nanoseconds(json.next_str().ok()?).ok()? / 1000;
+            (time_us < MICROSECONDS_IN_DAY).then_some(time_us)
         }
         DataType::Timestamp(..) if peek == Peek::String => {
             let text = json.known_str().ok()?;

@@ -9,9 +9,11 @@
 //! A sink that *merges* keeps one row for each key. `_overflow` is a sink's JSON column for the
 //! values that fit no other column.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arrow::datatypes::{DataType, Fields, Schema, SchemaRef};
+use tailwater_analytics_api::ColumnChanges;
 use tailwater_schema::ValueType;
 use tailwater_source::{Record, RegistryClient, SourceError};
 
@@ -20,6 +22,7 @@ use crate::extension::SchemaExtension;
 use crate::metadata::MetadataColumn::{
     self, Headers, Key, Offset, Overflow, Partition, RawKey, Timestamp, Tombstone, Topic, Value,
 };
+use crate::names::ColumnNames;
 use crate::retyping::RETYPED;
 use crate::{AppendError, BatchBuilder, SinkRules, TopicTypes, UnsupportedColumn};
 
@@ -192,6 +195,52 @@ impl TableSchema {
             fields = SchemaExtension::apply(&fields, &types, sink, separates_cases);
         }
         Ok(self.with_fields(fields))
+    }
+
+    /// Returns the position of the column for a top-level field of the records.
+    #[must_use]
+    pub fn position_of(&self, field: &str) -> Option<usize> {
+        let names = ColumnNames::new(self.arrow.fields(), true);
+        names.positions.get(field).copied()
+    }
+
+    /// Applies the drops and renames of a captured table to a sink's table. Returns the remaining
+    /// columns, and the name that each has had so far.
+    ///
+    /// A column is also dropped if another takes its name, or if its new name is excluded.
+    #[must_use]
+    pub fn without_old_columns(&self, changes: &ColumnChanges) -> (Self, Vec<String>) {
+        let old_positions = ColumnNames::new(self.arrow.fields(), true).positions;
+        let field_at: BTreeMap<_, _> = old_positions
+            .iter()
+            .map(|(field, position)| (*position, field))
+            .collect();
+        let is_excluded = |field: &str| self.sink.as_ref().is_some_and(|sink| sink.excludes(field));
+        let is_replaced = |field: &String| {
+            changes.filled.contains(field) || changes.renamed.values().any(|new| new == field)
+        };
+
+        // Name all value columns again, because a name such as `ID__2` depends on the others.
+        let mut names = ColumnNames::new(&Fields::empty(), true);
+        let mut columns = Vec::new();
+        let mut old_names = Vec::new();
+        for (position, column) in self.arrow.fields().iter().enumerate() {
+            let name = match field_at.get(&position).copied() {
+                None => Some(column.name().clone()),
+                Some(field) if changes.dropped.contains(field) => None,
+                Some(field) => match changes.renamed.get(field) {
+                    Some(new) if is_excluded(new) => None,
+                    Some(new) => names.add(new, columns.len()),
+                    None if is_replaced(field) => None,
+                    None => names.add(field, columns.len()),
+                },
+            };
+            if let Some(name) = name {
+                columns.push(column.as_ref().clone().with_name(name));
+                old_names.push(column.name().clone());
+            }
+        }
+        (self.with_fields(columns.into()), old_names)
     }
 
     /// Returns the reason why a record does not fit, if the cause is a top-level column for which

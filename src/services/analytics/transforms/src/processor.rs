@@ -13,7 +13,7 @@ use tailwater_jobs::{
     InputPartition, Inputs, JobError, Outputs, Processed, Processor, ProcessorContext,
     RequestHandler,
 };
-use tailwater_source::RegistryClient;
+use tailwater_source::{RegistryClient, is_marker, skipped_marker_warning};
 
 use crate::program::{self, Fault, Program, Results};
 
@@ -72,6 +72,7 @@ pub fn open_chain(
         chunks: BTreeMap::new(),
         programs: Vec::new(),
         log,
+        warning: None,
     })
 }
 
@@ -85,6 +86,8 @@ struct Transform {
     chunks: BTreeMap<String, (i64, Option<Bytes>)>,
     programs: Vec<Box<dyn Program>>,
     log: Log,
+    /// The warning about a skipped marker, until the next flush.
+    warning: Option<String>,
 }
 
 impl Transform {
@@ -242,7 +245,15 @@ impl Processor for Transform {
         records: &[Record],
         outputs: &mut Outputs,
     ) -> Result<Processed, JobError> {
-        let results = self.apply(input, &records[0], outputs);
+        // Skip a capture's marker. It describes the input's table, and a program's results need not
+        // have the same keys or columns.
+        let record = &records[0];
+        if is_marker(record) {
+            self.warning = skipped_marker_warning(&input.topic, record).or(self.warning.take());
+            return Ok(Processed::Records(1));
+        }
+
+        let results = self.apply(input, record, outputs);
         self.write_logs(outputs);
         match results {
             Ok(results) => results.into_iter().for_each(|(index, record)| {
@@ -258,8 +269,11 @@ impl Processor for Transform {
         &mut self,
         _: &mut Inputs,
         outputs: &mut Outputs,
-        _: &mut JobStatus,
+        status: &mut JobStatus,
     ) -> Result<(), JobError> {
+        if let Some(warning) = self.warning.take() {
+            status.warning = Some(warning);
+        }
         self.write_logs(outputs);
         Ok(())
     }

@@ -41,7 +41,7 @@ pub(crate) struct Step<'a> {
     pub(crate) watermark: i64,
     pub(crate) last_time: Option<i64>,
     pub(crate) warning: Option<&'static str>,
-    pub(crate) is_truncating: bool,
+    pub(crate) is_removing: bool,
 }
 
 impl Step<'_> {
@@ -91,6 +91,11 @@ impl KeySpace {
     /// Returns the key for the partition in which a table has had a TRUNCATE.
     fn truncation(self) -> Vec<u8> {
         self.key(b'x', &[])
+    }
+
+    /// Returns the key for the last key that an unfinished removal has examined.
+    fn removal_cursor(self) -> Vec<u8> {
+        self.key(b'c', &[])
     }
 
     pub(crate) fn watermark(self) -> Vec<u8> {

@@ -6,7 +6,7 @@ use serde_bytes::ByteBuf;
 use super::{Operator, Step};
 use crate::changes::EncodedChanges;
 use crate::store::{decode, prefixed};
-use crate::{Changes, DataflowError, Input, Result, RowCodec, UNORDERED_TRUNCATE};
+use crate::{Changes, DataflowError, Input, Removal, Result, RowCodec, UNORDERED_TRUNCATE};
 
 /// A scan of a topic.
 pub(crate) struct Source {
@@ -16,34 +16,53 @@ pub(crate) struct Source {
     pub(crate) keeps_tombstones: bool,
 }
 
-/// The timestamp, the partition and the row of a key's last record in one partition. The greatest
-/// is the current one.
-type Version = (i64, i32, Option<ByteBuf>);
+/// The timestamp, the partition, the offset and the row of a key's last record in one partition.
+/// The greatest is the current one.
+type Version = (i64, i32, i64, Option<ByteBuf>);
 
 fn unordered() -> DataflowError {
     DataflowError::Limit(UNORDERED_TRUNCATE.to_owned())
 }
 
-/// Removes some of a table's keys.
-fn truncate(input: Input<'_>, codec: &RowCodec, step: &mut Step<'_>) -> Result<Changes> {
-    let mut keys = Vec::new();
+/// Examines a table's next keys, and removes those whose last record is old.
+fn remove(
+    removal: Removal,
+    partition: i32,
+    codec: &RowCodec,
+    step: &mut Step<'_>,
+) -> Result<Changes> {
+    // Continue after the last key of the previous step. Appending a zero byte gives the lowest key
+    // that is greater.
+    let mut range = prefixed(&step.keys.data(&[]));
+    if let Some(last_key) = step.store.get(&step.keys.removal_cursor())? {
+        range.start = [&last_key[..], &[0]].concat();
+    }
+
+    let mut old_keys = Vec::new();
+    let mut examined = 0;
+    let mut cursor = None;
     let mut output = EncodedChanges::default();
-    step.store
-        .scan(prefixed(&step.keys.data(&[])), |key, value| {
-            for (_, partition, row) in decode::<Vec<Version>>(value)? {
-                if partition != input.partition.1 {
-                    return Err(unordered());
-                }
+    step.store.scan(range, |key, value| {
+        for (_, stored_partition, offset, row) in decode::<Vec<Version>>(value)? {
+            if stored_partition != partition {
+                return Err(unordered());
+            }
+            if offset < removal.before_offset {
+                old_keys.push(key.to_vec());
                 row.map_or(Ok(()), |row| output.push(&[&row], -1))?;
             }
-            keys.push(key.to_vec());
-            Ok(keys.len() < input.truncated_keys)
-        })?;
-    step.is_truncating = keys.len() == input.truncated_keys;
-    keys.into_iter()
-        .try_for_each(|key| step.store.put(key, None))?;
-    step.store
-        .save(step.keys.truncation(), Some(input.partition.1))?;
+        }
+        examined += 1;
+        cursor = (examined == removal.keys_max).then(|| key.to_vec());
+        Ok(cursor.is_none())
+    })?;
+
+    for key in old_keys {
+        step.store.put(key, None)?;
+    }
+    step.is_removing = cursor.is_some();
+    step.store.put(step.keys.removal_cursor(), cursor)?;
+    step.store.save(step.keys.truncation(), Some(partition))?;
     output.consolidate().decode(codec, Vec::new(), step.schema)
 }
 
@@ -59,7 +78,7 @@ impl Source {
         let partition = input.partition.1;
         let mut output = EncodedChanges::default();
         let mut emit = |versions: &[Version], weight| match versions.iter().max() {
-            Some((_, _, Some(row))) => output.push(&[row], weight),
+            Some((_, _, _, Some(row))) => output.push(&[row], weight),
             _ => Ok(()),
         };
         let truncated: Option<i32> = step.store.load(&step.keys.truncation())?;
@@ -82,6 +101,7 @@ impl Source {
                 versions.push((
                     record.timestamp,
                     partition,
+                    record.offset,
                     record
                         .value
                         .as_ref()
@@ -107,10 +127,10 @@ impl Operator for Source {
                 .iter()
                 .map(|field| input.rows[field.name()].clone()),
         );
-        match &self.latest {
-            Some(codec) if input.truncated_keys > 0 => truncate(input, codec, step),
-            Some(codec) => self.upsert(input, &columns, codec, step),
-            None => Changes::new(step.schema, &columns, vec![1; input.records.len()]),
+        match (&self.latest, input.removal) {
+            (Some(codec), Some(removal)) => remove(removal, input.partition.1, codec, step),
+            (Some(codec), None) => self.upsert(input, &columns, codec, step),
+            (None, _) => Changes::new(step.schema, &columns, vec![1; input.records.len()]),
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::error::{OrFatal, Result};
 /// The key in an Arrow field's metadata that preserves the Delta field's, such as a comment.
 const METADATA_KEY: &str = "delta";
 
-fn primitives() -> [(&'static str, DataType); 9] {
+fn primitives() -> [(&'static str, DataType); 10] {
     [
         ("boolean", DataType::Boolean),
         ("integer", DataType::Int32),
@@ -26,6 +26,10 @@ fn primitives() -> [(&'static str, DataType); 9] {
         (
             "timestamp",
             DataType::Timestamp(TimeUnit::Microsecond, Some("+00:00".into())),
+        ),
+        (
+            "timestamp_ntz",
+            DataType::Timestamp(TimeUnit::Microsecond, None),
         ),
     ]
 }

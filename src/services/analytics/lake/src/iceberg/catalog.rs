@@ -18,10 +18,11 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tailwater_jobs::JobError;
+use uuid::Uuid;
 
 use super::aws::{RequestSigner, vended_variables};
 use crate::error::{OrFatal, Result, blocking};
-use crate::location::StorageVariables;
+use crate::location::{Location, StorageVariables};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
@@ -189,13 +190,72 @@ impl RestCatalog {
         if response.status == StatusCode::NOT_FOUND {
             return Ok(None);
         }
+        self.read_table(response).await.map(Some)
+    }
+
+    /// Returns the metadata in a response, and stores the vended credentials that come with it.
+    async fn read_table(&mut self, response: CatalogResponse) -> Result<TableMetadata> {
         let table: LoadTableResult = self.parse(response).await?;
 
         if self.credentials.contains_key(DELEGATION_KEY) {
             self.variables = vended_variables(&table, &self.variables)?;
             self.vended_at = Some(Instant::now());
         }
-        Ok(Some(table.metadata))
+        Ok(table.metadata)
+    }
+
+    /// Checks that the catalog accepts the credentials, and that the table's bucket accepts a file.
+    /// It creates the namespace, but not the table.
+    pub(crate) async fn probe(mut self) -> Result<()> {
+        self.connect().await?;
+        let metadata = match self.load().await? {
+            Some(metadata) => Some(metadata),
+            None => self.stage_trial_table().await?,
+        };
+        let Some(metadata) = metadata else {
+            return Ok(());
+        };
+
+        // Some buckets accept only the names that a table's files can have.
+        let location = Location::open(metadata.location(), &self.variables).await?;
+        let name = format!("data/{}.parquet", Uuid::now_v7());
+        location.put(&name, "\n".into()).await?;
+
+        // A sink also works without the permission to delete.
+        let _ = location.delete(&name).await;
+        Ok(())
+    }
+
+    /// Asks the catalog where it would put a new table, with a *staged* creation that is never
+    /// committed. Returns `None` if the catalog does not support that.
+    async fn stage_trial_table(&mut self) -> Result<Option<TableMetadata>> {
+        self.create_namespace().await?;
+
+        // Use another name than the sink's table, in case the catalog creates the table at once.
+        self.table.name = format!("tailwater_probe_{}", Uuid::now_v7().simple());
+        let column = json!({"id": 1, "name": "probe", "type": "int", "required": false});
+        let table = json!({
+            "name": self.table.name,
+            "schema": {"type": "struct", "schema-id": 0, "fields": [column]},
+            "stage-create": true,
+        });
+        let path = format!("{}/tables", self.namespace_path());
+        let response = self.request(&path, Some(&table)).await?;
+
+        // Catalogs report an unsupported operation with any of these statuses.
+        if matches!(response.status.as_u16(), 400 | 406 | 501) {
+            return Ok(None);
+        }
+        self.read_table(response).await.map(Some)
+    }
+
+    async fn create_namespace(&mut self) -> Result<()> {
+        let response = self.request(&self.namespace_path(), None).await?;
+        if response.status == StatusCode::NOT_FOUND {
+            let namespace = json!({"namespace": self.table.namespace, "properties": {}});
+            self.post("namespaces", namespace).await?;
+        }
+        Ok(())
     }
 
     pub(super) fn has_old_credentials(&self) -> bool {
@@ -209,15 +269,9 @@ impl RestCatalog {
         schema: Schema,
         partition_spec: UnboundPartitionSpec,
     ) -> Result<()> {
-        let namespace = self.namespace_path();
-        if self.request(&namespace, None).await?.status == StatusCode::NOT_FOUND {
-            self.post(
-                "namespaces",
-                json!({"namespace": self.table.namespace, "properties": {}}),
-            )
-            .await?;
-        }
+        self.create_namespace().await?;
 
+        let namespace = self.namespace_path();
         let table = json!({
             "name": self.table.name,
             "schema": schema,

@@ -54,12 +54,14 @@ pub(crate) struct Merger {
 
 impl Merger {
     pub(crate) fn new(options: Arc<RowOptions>) -> Self {
+        let mut decoder = ChangeDecoder::new(
+            &options.topic,
+            options.registry.clone(),
+            options.rules.decodes_keys,
+        );
+        decoder.appends_keyless_rows = options.is_one_of_capture;
         Self {
-            decoder: ChangeDecoder::new(
-                &options.topic,
-                options.registry.clone(),
-                options.rules.decodes_keys,
-            ),
+            decoder,
             options,
             pending: PendingChanges::default(),
             keys: KeyState::default(),

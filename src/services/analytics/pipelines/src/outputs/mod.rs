@@ -10,6 +10,7 @@ mod column;
 mod kafka;
 mod mqtt;
 mod postgres;
+mod reload;
 mod statements;
 mod webhook;
 

@@ -13,14 +13,15 @@
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde_json::{Value, json};
-use tailwater_analytics_api::{CdcSpec, PostgresMode, PostgresOutput};
+use tailwater_analytics_api::{CdcSpec, Marker, PostgresMode, PostgresOutput};
 use tailwater_cdc::{PostgresConnection, PostgresDatabase};
 use tailwater_client::Record;
 use tailwater_jobs::{JobError, Secrets};
-use tailwater_source::{RegistryClient, SourceError};
+use tailwater_source::{RegistryClient, SourceError, marker_of};
 use uuid::Uuid;
 
 use super::BATCH_RECORDS_MAX;
+use super::reload::ReloadedKeys;
 use super::statements::{Batch, StatementBuilder};
 use crate::{Output, Result, Written, invalid};
 
@@ -77,6 +78,7 @@ pub(super) struct PostgresTable {
     statements: StatementBuilder,
     /// The quoted name of `tailwater_offsets`.
     offsets: String,
+    reloaded: ReloadedKeys,
     id: Uuid,
     /// The offset that this instance expects in `tailwater_offsets`.
     committed: i64,
@@ -112,6 +114,7 @@ impl PostgresTable {
                 registry,
             ),
             offsets: qualified("tailwater_offsets"),
+            reloaded: ReloadedKeys::new(qualified("tailwater_reloads")),
             id: Uuid::nil(),
             committed: 0,
             is_in_transaction: false,
@@ -267,6 +270,7 @@ impl Output for PostgresTable {
             )));
         };
         self.committed = offset;
+        self.reloaded.load(&mut self.connection, id)?;
         Ok(Some(self.committed))
     }
 
@@ -276,10 +280,26 @@ impl Output for PostgresTable {
 
     fn write(&mut self, records: &[Record]) -> Result<Written> {
         self.begin()?;
-        let Batch { statements, count } = match self.statements.build(records) {
+        if let Some(marker) = marker_of(&records[0])? {
+            match marker {
+                Marker::ReloadStart => self.reloaded.start(&mut self.connection)?,
+                Marker::ReloadEnd => self
+                    .reloaded
+                    .finish(&mut self.connection, &self.statements)?,
+                Marker::Columns(_) => {}
+            }
+            return Ok(Written::Records(1));
+        }
+
+        let Batch {
+            mut statements,
+            count,
+            upserted,
+        } = match self.statements.build(records) {
             Err(SourceError::Undecodable(reason)) => return Ok(Written::Rejected(reason)),
             other => other?,
         };
+        statements += &self.reloaded.note(&self.statements, &upserted);
 
         // A missing object can be a record's fault only if a column has a type such as `regclass`,
         // whose values are the names of objects.

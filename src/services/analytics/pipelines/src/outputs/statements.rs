@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 
 use tailwater_analytics_api::{CdcSpec, DecimalMode, PostgresMode};
 use tailwater_client::Record;
-use tailwater_source::RegistryClient;
+use tailwater_source::{RegistryClient, is_marker};
 use tailwater_table::{RowFields, RowReader, check_unchanged};
 
 use super::BATCH_BYTES;
@@ -42,6 +42,8 @@ pub(super) struct Batch {
     pub(super) statements: String,
     /// The number of records that the statements cover.
     pub(super) count: usize,
+    /// The primary key of each upserted row, as a condition.
+    pub(super) upserted: Vec<String>,
 }
 
 /// A statement in three parts, so that consecutive inserts with the same head can share one head
@@ -93,7 +95,7 @@ impl StatementBuilder {
         }
     }
 
-    /// Returns the statements for some of the first `records`.
+    /// Returns the statements for some of the first `records`. They end before a capture's marker.
     pub(super) fn build(&mut self, records: &[Record]) -> Result<Batch> {
         // Begin with PL/pgSQL's empty statement, so that each real one can first end its
         // predecessor.
@@ -102,9 +104,10 @@ impl StatementBuilder {
 
         // These are the keys of the rows in the statement that is being built.
         let mut keys = BTreeSet::new();
+        let mut upserted = Vec::new();
         let mut count = 0;
 
-        while count < records.len() && sql.len() < BATCH_BYTES {
+        while count < records.len() && sql.len() < BATCH_BYTES && !is_marker(&records[count]) {
             let next = self.statement(&records[count])?;
             let repeats_key = next.key.as_ref().is_some_and(|key| keys.contains(key));
             let can_combine = next.head == last.head && !next.row.is_empty() && !repeats_key;
@@ -116,12 +119,14 @@ impl StatementBuilder {
             }
             sql.push_str(&next.row);
             keys.extend(next.key.clone());
+            upserted.extend(next.key.clone());
             last = next;
             count += 1;
         }
         Ok(Batch {
             statements: format!("{sql}{};", last.tail),
             count,
+            upserted,
         })
     }
 
@@ -355,8 +360,10 @@ impl StatementBuilder {
         } else {
             [insert.head, insert.row, insert.tail].concat()
         };
-        Ok(Statement::whole(format!(
-            "{update} WHERE {condition}; IF NOT FOUND THEN {otherwise}; END IF"
-        )))
+        Ok(Statement {
+            head: format!("{update} WHERE {condition}; IF NOT FOUND THEN {otherwise}; END IF"),
+            key: Some(condition.clone()),
+            ..Statement::default()
+        })
     }
 }

@@ -14,12 +14,14 @@ use bytes::Bytes;
 use datafusion::arrow::array::{Float32Array, RecordBatch, RecordBatchOptions};
 use datafusion::common::Result;
 use datafusion::execution::memory_pool::MemoryReservation;
-use tailwater_analytics_api::SearchRequest;
+use tailwater_analytics_api::{Marker, SearchRequest};
 use tailwater_client::Header;
 use tailwater_dataflow::UNORDERED_TRUNCATE;
 use tailwater_service::lock;
-use tailwater_source::{Record, ScoredRecord, TopicReader, detach};
-use tailwater_table::{AppendError, BatchBuilder, ChangeDecoder, TableSchema, TopicTypes};
+use tailwater_source::{Record, ScoredRecord, TopicReader, detach, is_marker, marker_of};
+use tailwater_table::{
+    AppendError, BatchBuilder, ChangeDecoder, RowMigrator, TableSchema, TopicTypes,
+};
 use tokio::sync::mpsc::Sender;
 
 use super::pushdown::OffsetRanges;
@@ -87,6 +89,77 @@ async fn read_all(
     Ok(())
 }
 
+/// The newest record of each key in one partition.
+struct PartitionRows {
+    records: HashMap<Bytes, Record>,
+    /// The column changes of a captured table, which older records must still get.
+    migrator: RowMigrator,
+    /// Whether a TRUNCATE or a reload has deleted all earlier keys.
+    was_emptied: bool,
+    /// The offset of the first reload of a captured table since the last one that has ended.
+    unfinished_reload: Option<i64>,
+    held_bytes: usize,
+}
+
+impl PartitionRows {
+    /// Reads the range that is assigned to `fetcher`, and charges `memory` for the result.
+    async fn read(
+        fetcher: &mut RangeFetcher<'_>,
+        changes: &mut ChangeDecoder,
+        memory: &MemoryReservation,
+    ) -> QueryResult<Self> {
+        let mut rows = Self {
+            records: HashMap::new(),
+            migrator: RowMigrator::new(fetcher.query.registry.clone()),
+            was_emptied: false,
+            unfinished_reload: None,
+            held_bytes: 0,
+        };
+
+        let other_bytes = memory.size();
+        while let Some(records) = fetcher.next().await? {
+            // `detach` copies a record's bytes, so that keeping it does not keep the whole fetch
+            // response.
+            for record in records.into_iter().map(detach) {
+                rows.apply(record, changes)?;
+            }
+            memory.try_resize(other_bytes + rows.held_bytes)?;
+        }
+        Ok(rows)
+    }
+
+    fn apply(&mut self, record: Record, changes: &mut ChangeDecoder) -> QueryResult<()> {
+        if let Some(key) = record.key.clone() {
+            self.held_bytes += entry_bytes(&record);
+            if let Some(replaced) = self.records.insert(key, record) {
+                self.held_bytes -= entry_bytes(&replaced);
+            }
+            return Ok(());
+        }
+
+        match marker_of(&record)? {
+            Some(Marker::ReloadStart) => {
+                self.clear();
+                self.unfinished_reload.get_or_insert(record.offset);
+            }
+            Some(Marker::ReloadEnd) => self.unfinished_reload = None,
+            Some(Marker::Columns(columns)) => {
+                self.held_bytes += entry_bytes(&record);
+                self.migrator.add(&record, columns)?;
+            }
+            None if changes.is_truncate(&record)? => self.clear(),
+            None => {}
+        }
+        Ok(())
+    }
+
+    fn clear(&mut self) {
+        let deleted = std::mem::take(&mut self.records);
+        self.held_bytes -= deleted.values().map(entry_bytes).sum::<usize>();
+        self.was_emptied = true;
+    }
+}
+
 /// Reads the newest record of each key: by offset within a partition, and by timestamp between
 /// partitions. Records that have been replaced are never decoded.
 async fn read_latest(
@@ -96,7 +169,6 @@ async fn read_latest(
 ) -> QueryResult<()> {
     let mut fetcher = RangeFetcher::connect(table).await?;
     let memory = table.query.reservation("latest");
-    let mut held_bytes = 0;
     let mut latest = HashMap::<Bytes, (i32, Record)>::new();
 
     // The topic may hold change events from a database, in Debezium's format.
@@ -107,33 +179,27 @@ async fn read_latest(
         decodes_keys,
     );
     let mut truncated_partitions = Vec::new();
+    let mut migrators = HashMap::new();
     for (partition, range) in ranges {
-        // Within the partition, each record replaces the earlier record of its key.
-        let mut in_partition = HashMap::<Bytes, Record>::new();
-        fetcher.assign(partition, range);
-        while let Some(records) = fetcher.next().await? {
-            // `detach` copies a record's bytes, so that keeping it does not keep the whole fetch
-            // response.
-            for record in records.into_iter().map(detach) {
-                if let Some(key) = record.key.clone() {
-                    held_bytes += entry_bytes(&record);
-                    if let Some(replaced) = in_partition.insert(key, record) {
-                        held_bytes -= entry_bytes(&replaced);
-                    }
-                } else if changes.is_truncate(&record)? {
-                    // The event of a TRUNCATE in the source database has no key, and deletes all
-                    // keys so far.
-                    let deleted = std::mem::take(&mut in_partition);
-                    held_bytes -= deleted.values().map(entry_bytes).sum::<usize>();
-                    truncated_partitions.push(partition);
-                    truncated_partitions.dedup();
-                }
-            }
-            memory.try_resize(held_bytes)?;
+        fetcher.assign(partition, range.clone());
+        let mut in_partition = PartitionRows::read(&mut fetcher, &mut changes, &memory).await?;
+
+        // An unfinished reload has only some of the rows, so use the table from before it. Reading
+        // that again needs less memory than keeping both tables.
+        if let Some(reload_start) = in_partition.unfinished_reload {
+            memory.shrink(in_partition.held_bytes);
+            drop(in_partition);
+            fetcher.assign(partition, range.start..reload_start);
+            in_partition = PartitionRows::read(&mut fetcher, &mut changes, &memory).await?;
         }
 
+        if in_partition.was_emptied {
+            truncated_partitions.push(partition);
+        }
+        migrators.insert(partition, in_partition.migrator);
+
         // Between partitions, the newer timestamp wins.
-        for (key, record) in in_partition {
+        for (key, record) in in_partition.records {
             let is_newest = latest
                 .get(&key)
                 .is_none_or(|(_, other)| other.timestamp <= record.timestamp);
@@ -165,6 +231,10 @@ async fn read_latest(
     current.sort_unstable_by_key(|(partition, record)| (*partition, record.offset));
     for (partition, record) in current {
         memory.shrink(entry_bytes(&record));
+        let record = match migrators.get_mut(&partition) {
+            Some(migrator) => migrator.migrate(record)?,
+            None => record,
+        };
 
         // Fail if the query reads a field for which an update event has only a placeholder, because
         // the database has not logged the unchanged value.
@@ -368,7 +438,7 @@ impl<'a> RowWriter<'a> {
     /// Adds a row. Returns whether the batch is full and must be flushed.
     fn append(&mut self, partition: i32, record: &Record, score: Option<f32>) -> QueryResult<bool> {
         let TopicTable { topic, query, .. } = &self.spec.table;
-        if self.remaining == 0 {
+        if self.remaining == 0 || is_marker(record) {
             return Ok(false);
         }
 

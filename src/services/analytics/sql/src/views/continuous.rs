@@ -7,9 +7,10 @@
 //! fault is alone and can be rejected.
 //!
 //! An input is a *table* if only the latest record of each key counts, as with `latest('topic')`. A
-//! table may hold a database's change events, which have two special cases. A TRUNCATE event
+//! table may hold a database's change events, which have three special cases. A TRUNCATE event
 //! deletes all keys. An update may have a *placeholder* in place of a large value that it left
-//! unchanged.
+//! unchanged. And two *markers* enclose the records of a *reload*, in which a capture reads its
+//! table again: the second deletes the keys that have had no record since the first.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,15 +20,16 @@ use datafusion::common::tree_node::{TreeNode as _, TreeNodeRecursion};
 use datafusion::common::{Result, plan_err};
 use datafusion::datasource::source_as_provider;
 use datafusion::logical_expr::{Expr, LogicalPlan, TableScan, Volatility};
-use tailwater_analytics_api::ViewSpec;
+use tailwater_analytics_api::{Marker, ViewSpec};
 use tailwater_client::Record;
 use tailwater_dataflow::functions::check_constant_operands;
 use tailwater_dataflow::{
-    Changes, Dataflow, DataflowError, Input, PartitionId, PlanContext, SourceTable, StateStore,
-    WatermarkPolicy,
+    Changes, Dataflow, DataflowError, Input, PartitionId, PlanContext, Removal, SourceTable,
+    StateStore, WatermarkPolicy,
 };
 use tailwater_jobs::{InputPartition, Inputs, Processed};
 use tailwater_service::lock;
+use tailwater_source::{is_marker, marker_of};
 use tailwater_table::{AppendError, BatchBuilder, ChangeDecoder};
 
 use super::{FOREIGN_RECORD, ViewPlan, is_written_by};
@@ -41,6 +43,8 @@ use crate::sample_dependence::FieldReferences;
 use crate::tables::{RecordSelection, TopicTable};
 
 const STEP_RECORDS_MAX: usize = 8192;
+/// The start of the store's key for the offset at which a topic's current reload has started.
+const RELOAD_KEY_PREFIX: &str = "unfinished-reload/";
 
 pub(super) fn watermark_policy(spec: &ViewSpec) -> WatermarkPolicy {
     WatermarkPolicy {
@@ -63,8 +67,8 @@ pub(super) struct ContinuousQuery {
     step_records: usize,
     changes: ChangeDecoder,
     references: Arc<FieldReferences>,
-    /// A message for the user if the query may have read a placeholder as data. The caller takes
-    /// it.
+    /// A message for the user if the query may have read a placeholder as data, or a column that
+    /// the source has changed. The caller takes it.
     pub(super) omitted_value: Option<String>,
     /// The partition and offset of the last TRUNCATE for which all keys have been removed. The next
     /// step can then consume its record like any other.
@@ -83,6 +87,8 @@ enum Decoded {
     Rows,
     /// The first record, at this offset, is a TRUNCATE that has not been applied completely.
     Truncate(i64),
+    /// The first record is a capture's marker.
+    Marker,
     /// The first record is invalid, for this reason.
     Rejected(String),
 }
@@ -224,8 +230,8 @@ impl ContinuousQuery {
         &mut self.decoders[input_index].builder
     }
 
-    /// Decodes the first `records` into their topic's builder. Stops before a TRUNCATE or an
-    /// invalid record, so that a later step starts with it.
+    /// Decodes the first `records` into their topic's builder. Stops before a marker, a TRUNCATE or
+    /// an invalid record, so that a later step starts with it.
     fn decode(&mut self, input: &InputPartition, records: &[Record]) -> QueryResult<Decoded> {
         let InputPartition {
             topic,
@@ -236,6 +242,13 @@ impl ContinuousQuery {
         let is_table = !*is_view && self.dataflow.tables.contains(&**topic);
 
         for record in records.iter().take(self.step_records) {
+            if !*is_view && is_marker(record) {
+                if builder.is_empty() {
+                    return Ok(Decoded::Marker);
+                }
+                break;
+            }
+
             // Look for a TRUNCATE and for placeholders, which matter only in a table.
             if is_table {
                 let is_applied = self.applied_truncate == Some((partition, record.offset));
@@ -286,7 +299,13 @@ impl ContinuousQuery {
     ) -> QueryResult<Processed> {
         match self.decode(input, records)? {
             Decoded::Rows => {}
-            Decoded::Truncate(offset) => return self.truncate(store, input, offset, emit),
+            Decoded::Marker => return self.apply_marker(store, input, &records[0], emit),
+            Decoded::Truncate(offset) => {
+                if self.remove_rows(store, input, offset, emit)? {
+                    self.applied_truncate = Some((self.partition(input), offset));
+                }
+                return Ok(Processed::Records(0));
+            }
             Decoded::Rejected(reason) => return Ok(Processed::Rejected(reason)),
         }
 
@@ -300,7 +319,7 @@ impl ContinuousQuery {
                 partition,
                 records: &records[..count],
                 rows: &rows,
-                truncated_keys: 0,
+                removal: None,
                 is_truncate: self.applied_truncate == Some((partition, records[0].offset)),
             }),
             emit,
@@ -334,35 +353,73 @@ impl ContinuousQuery {
         })
     }
 
-    /// Removes some of a table's keys for the TRUNCATE at `offset`, so that a table of any size is
-    /// emptied over several commits. It consumes no record, so the caller calls `process` again
-    /// with the same TRUNCATE.
-    fn truncate(
+    /// Applies a marker to a table, or skips it in a stream.
+    fn apply_marker(
         &mut self,
         store: &mut StateStore,
         input: &InputPartition,
-        offset: i64,
+        record: &Record,
         emit: impl FnOnce(&mut StateStore, Changes) -> tailwater_dataflow::Result<()>,
     ) -> QueryResult<Processed> {
+        let topic = &input.topic;
+        if !self.dataflow.tables.contains(&**topic) {
+            return Ok(Processed::Records(1));
+        }
+
+        let reload_key = format!("{RELOAD_KEY_PREFIX}{topic}").into_bytes();
+        match marker_of(record) {
+            Ok(Some(Marker::ReloadStart)) => store.save(reload_key, Some(record.offset))?,
+            Ok(Some(Marker::ReloadEnd)) => {
+                // If the start was before the query's first record, the query has no older rows.
+                if let Some(start) = store.load(&reload_key)? {
+                    if !self.remove_rows(store, input, start, emit)? {
+                        return Ok(Processed::Records(0));
+                    }
+                    store.put(reload_key, None)?;
+                }
+            }
+            Ok(Some(Marker::Columns(changes))) => {
+                if let Some(message) = self.references.changed_column(topic, &changes) {
+                    self.omitted_value = Some(message);
+                }
+            }
+            Ok(None) => unreachable!("the record is a marker"),
+            Err(error) => return Ok(Processed::Rejected(error.to_string())),
+        }
+        Ok(Processed::Records(1))
+    }
+
+    /// Removes some of a table's rows whose last record is before `before_offset`, and returns
+    /// whether none remains. Repeated calls thus handle a table of any size, over several commits.
+    fn remove_rows(
+        &mut self,
+        store: &mut StateStore,
+        input: &InputPartition,
+        before_offset: i64,
+        emit: impl FnOnce(&mut StateStore, Changes) -> tailwater_dataflow::Result<()>,
+    ) -> QueryResult<bool> {
         let partition = self.partition(input);
-        let truncated_keys = self.step_records;
+        let keys_max = self.step_records;
         let rows = &self.builder(partition).finish();
         let step = Input {
             partition,
             records: &[],
             rows,
-            truncated_keys,
+            removal: Some(Removal {
+                before_offset,
+                keys_max,
+            }),
             is_truncate: false,
         };
 
         match self.dataflow.step(store, Some(step), emit) {
-            // Keys remain, so remove more of them in the next step.
-            Ok(()) if self.dataflow.is_truncating => {
-                self.step_records = STEP_RECORDS_MAX.min(2 * truncated_keys)
+            // Keys remain, so examine more of them in the next step.
+            Ok(()) if self.dataflow.is_removing => {
+                self.step_records = STEP_RECORDS_MAX.min(2 * keys_max)
             }
-            Ok(()) => self.applied_truncate = Some((partition, offset)),
+            Ok(()) => return Ok(true),
             Err(error @ DataflowError::Storage(_)) => return Err(error.into()),
-            Err(_) if truncated_keys > 1 => self.step_records = truncated_keys.div_ceil(4),
+            Err(_) if keys_max > 1 => self.step_records = keys_max.div_ceil(4),
             Err(error) => {
                 let InputPartition {
                     topic,
@@ -370,12 +427,12 @@ impl ContinuousQuery {
                 } = input;
                 let reason = QueryError::from(error);
                 return Err(ErrorKind::InvalidValue.error(format!(
-                    "cannot apply the TRUNCATE in {topic}-{partition_number} at offset {offset}, \
-                     which must not be skipped: {reason}"
+                    "cannot apply the TRUNCATE or reload in {topic}-{partition_number} at offset \
+                     {before_offset}, which must not be skipped: {reason}"
                 )));
             }
         }
-        Ok(Processed::Records(0))
+        Ok(false)
     }
 
     /// Advances the event-time watermarks, and pauses the partitions whose times are too far ahead
