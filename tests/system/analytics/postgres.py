@@ -78,8 +78,9 @@ class Postgres(contextlib.AbstractContextManager):
 
 
 @contextlib.contextmanager
-def debezium(broker, server, database, prefix, worker=()):
-    """Captures all tables of a database. Apart from also capturing TRUNCATE, it has the default settings."""
+def debezium(broker, server, database, prefix, worker=(), connector=()):
+    """Captures all tables of a database. Apart from also capturing TRUNCATE, it has the default settings,
+    unless `connector` has others."""
     pom = Path(__file__).with_name("debezium") / "pom.xml"
     installation.once(
         "debezium",
@@ -106,10 +107,12 @@ def debezium(broker, server, database, prefix, worker=()):
             "database.port": server.port,
             "skipped.operations": "none",
             **server.debezium_settings(database),
+            **dict(connector),
         },
     }
     for name, settings in files.items():
-        (broker.work / name).write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
+        text = "".join(f"{key}={value}\n" for key, value in settings.items())
+        (broker.work / name).write_text(text.replace("\\", "\\\\"))
     with subprocess.Popen(
         [
             "java",

@@ -82,8 +82,15 @@ def test_capture_takes_debeziums_properties(broker, cli, database, connector):
         ("database.password", "hunter2"),
         ("database.pasword", "hunter2"),
         ("transforms", "unwrap"),
-        ("table.include.list", "public.*"),
-        ("snapshot.mode", "no_data"),
+        ("transforms.unwrap.type", "io.debezium.transforms.ExtractNewRecordState"),
+        ("table.include.list", "public.(?!tmp).*"),
+        ("snapshot.mode", "always"),
+        ("skipped.operations", "r"),
+        ("message.key.columns", "id"),
+        ("column.mask.hash.SHA-256.with.salt.inline", "public.t.a"),
+        ("column.mask.with.many.chars", "public.t.a"),
+        ("schema.history.internal.producer.ssl.key.password", "hunter2"),
+        ("heartbeat.action.query", "SELECT 1"),
         ("database.user", None),
         ("database.user", "${env:USER}"),
         ("database.hostname", "db/x?sslmode=disable"),
@@ -100,7 +107,10 @@ def test_property_that_cannot_be_honoured_is_an_error(service, connector, key, v
 
 
 def test_every_property_of_every_class_has_an_effect(service, cli, connector):
-    inert = {"name", "connector.class", "tasks.max", "exactly.once.support", "http.url.secret"}
+    inert = {"name", "connector.class", "tasks.max", "exactly.once.support", "http.url.secret", "transforms"}
+    # This one has no further effect beside `errors.tolerance=all`.
+    inert.add("event.processing.failure.handling.mode")
+    special = {"message.key.columns": ["t:a", "t:b"], "skipped.operations": ["c", "d"]}
     samples = {
         "STRING": ["a", "b"],
         "LIST": ["a", "b"],
@@ -111,7 +121,9 @@ def test_every_property_of_every_class_has_an_effect(service, cli, connector):
     for name in (it["class"] for it in cli.rows("connectors", "classes")):
         described = service.request("PUT", f"/connector-plugins/{name}/config/validate", {}).ok()["configs"]
         values = {
-            it["value"]["name"]: it["value"]["recommended_values"] or samples[it["definition"]["type"]]
+            it["value"]["name"]: special.get(it["value"]["name"])
+            or it["value"]["recommended_values"]
+            or samples[it["definition"]["type"]]
             for it in described
             if it["value"]["name"] not in inert
         }

@@ -84,6 +84,13 @@ pub(crate) struct CdcOptions {
     /// key]
     #[arg(long, value_name = "SCHEMA.TABLE.COLUMN", value_delimiter = ',')]
     key_columns: Option<Vec<String>>,
+    /// Partitions of the topics that the job creates. With more than one, they get no markers
+    /// [default: 1]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(i32).range(1..))]
+    topic_partitions: Option<i32>,
+    /// Setting of the topics that the job creates, such as retention.ms=-1. Repeatable
+    #[arg(long = "topic-config", value_name = "KEY=VALUE")]
+    topic_configs: Option<Vec<String>>,
     /// Capture only changes, without the existing rows. The topics may then have earlier records,
     /// such as those of a Debezium connector
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]

@@ -61,6 +61,15 @@ pub struct CdcSpec {
     /// The start of the topics' names. The default is the job's name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic_prefix: Option<String>,
+    /// The number of partitions of the topics that the job creates. The default is 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub topic_partitions: Option<i32>,
+    /// Their replication factor. The default is the cluster's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub topic_replicas: Option<i16>,
+    /// Their other settings, each as `KEY=VALUE`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub topic_configs: Vec<String>,
     /// The rules that rename topics, which apply one after the other.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<Route>,

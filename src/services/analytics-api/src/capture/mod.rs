@@ -18,5 +18,5 @@ mod tables;
 
 pub use self::columns::{ColumnMask, ColumnRules, ColumnTreatment, Mask};
 pub use self::format::{ChangeOperation, TimePrecision, Unwrap, UnwrappedDeletes};
-pub use self::pattern::{RuleError, is_pattern};
+pub use self::pattern::{RuleError, check_pattern, is_pattern};
 pub use self::tables::{LogicalTable, Route, TableRoute, TableRules};

@@ -38,6 +38,14 @@ pub fn is_pattern(entry: &str) -> bool {
     entry.contains('*') || between_slashes(entry).is_some()
 }
 
+/// Checks an entry of a list.
+///
+/// # Errors
+/// It is an invalid regular expression.
+pub fn check_pattern(entry: &str) -> Result<(), RuleError> {
+    Pattern::new(entry).map(drop)
+}
+
 fn between_slashes(entry: &str) -> Option<&str> {
     entry.strip_prefix('/')?.strip_suffix('/')
 }

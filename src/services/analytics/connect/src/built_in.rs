@@ -137,8 +137,9 @@ impl BuiltIn {
         })
     }
 
-    /// Returns the topics that a sink reads or a source writes.
-    pub(crate) fn topics(&self) -> Value {
+    /// Returns the topics that a sink reads or a source writes. A capture's patterns are compared
+    /// with the names of the `existing` topics.
+    pub(crate) fn topics<'a>(&self, existing: impl Iterator<Item = &'a str>) -> Value {
         let Job { spec, status, .. } = &self.job;
         let topics: BTreeSet<String> = if self.is_sink() {
             // The spec may have patterns. The status names the topics that have matched them.
@@ -154,7 +155,12 @@ impl BuiltIn {
                 .filter(|topic| !topic.starts_with(STATE_TOPIC_PREFIX));
             named.chain(read).collect()
         } else {
-            spec.written_topics()
+            let mut written = spec.written_topics();
+            if let Some(rules) = spec.table_rules() {
+                let matched = existing.filter(|topic| rules.is_topic_of_selected_table(topic));
+                written.extend(matched.map(str::to_owned));
+            }
+            written
                 .into_iter()
                 .filter(|topic| Some(topic) != spec.dead_letter_topic.as_ref())
                 .collect()

@@ -66,7 +66,7 @@ impl ConnectError {
 /// Rewrites a job's message for a user of connectors, by replacing the command-line flags that it
 /// recommends with the matching properties.
 pub(crate) fn reword(message: &str) -> String {
-    const PROPERTIES: [(&str, &str); 15] = [
+    const PROPERTIES: &[(&str, &str)] = &[
         ("--start-over", "start.over=true"),
         ("--order-by-timestamp", "order.by.timestamp=true"),
         ("--on-error to skip or dead-letter", "errors.tolerance=all"),
@@ -79,6 +79,10 @@ pub(crate) fn reword(message: &str) -> String {
         ("--auto-snapshot", "auto.snapshot=true"),
         ("`allow_stale_rows`", "allow.stale.rows=true"),
         ("--text-columns ", "column.text.list="),
+        ("--skip-snapshot", "snapshot.mode=no_data"),
+        ("--key-columns", "message.key.columns"),
+        ("--route", "a routing transform"),
+        ("--markers=", "markers="),
         ("--credentials-secret", "kafka.credentials"),
         ("--partition-by", "partition.by"),
         ("--schema-mode", "schema.mode"),

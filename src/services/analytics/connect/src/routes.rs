@@ -15,7 +15,7 @@ use axum::routing::{any, get, post, put};
 use axum::{Extension, Router};
 use serde_json::{Map, Value, json};
 use tailwater_analytics_api::{
-    ConnectorConfig, ConnectorDiff, JobState, TargetState, connector_config,
+    CdcSpec, ConnectorConfig, ConnectorDiff, JobState, TargetState, connector_config,
 };
 use tailwater_jobs::JobDirectory;
 use tailwater_schema::rest::escape;
@@ -503,7 +503,13 @@ impl Call {
             Endpoint::Status => Reply::ok(found.status()),
             Endpoint::Tasks => Reply::ok(found.tasks()),
             Endpoint::TaskStatus(id) => Reply::ok(found.task_status(id)?),
-            Endpoint::Topics => Reply::ok(found.topics()),
+            Endpoint::Topics if spec.capture().is_some_and(CdcSpec::has_table_patterns) => {
+                let mut client = self.caller.client().await?;
+                let cluster = Box::pin(client.describe(None)).await;
+                let topics = cluster.map_err(ServiceError::from)?.topics;
+                Reply::ok(found.topics(topics.keys().map(|name| &**name)))
+            }
+            Endpoint::Topics => Reply::ok(found.topics(std::iter::empty())),
             Endpoint::Offsets => Reply::ok(found.offsets()?),
             Endpoint::Patch => {
                 let config = patched(&connector.name, &connector.config, &self.body)?;

@@ -100,6 +100,25 @@ fn destination(spec: &JobSpec) -> Option<LineageNode> {
     }
 }
 
+/// Returns the edges from a capture to those `topics` whose tables only its patterns select.
+fn pattern_edges(spec: &JobSpec, topics: &BTreeSet<LineageNode>) -> Vec<LineageEdge> {
+    let Some(rules) = spec.table_rules().filter(|_| spec.kind() == JobKind::Cdc) else {
+        return Vec::new();
+    };
+
+    let named = spec.written_topics();
+    let mut edges = Vec::new();
+    for topic in topics {
+        if rules.is_topic_of_selected_table(&topic.name) && !named.contains(&topic.name) {
+            edges.push(LineageEdge {
+                from: node(NodeKind::Job(JobKind::Cdc), &spec.name),
+                to: topic.clone(),
+            });
+        }
+    }
+    edges
+}
+
 fn stored_edges(job: &StoredJob) -> Vec<LineageEdge> {
     job_edges(
         &job.settings.spec,
@@ -302,8 +321,10 @@ pub(crate) async fn of_topic(
 
     // Collect all edges that the caller may see.
     let mut edges = Vec::from_iter(Box::pin(group_edges(&mut *caller.client().await?)).await?);
+    let mut visible_jobs = Vec::new();
     for job in jobs {
         if access::may_see(caller, job).await? {
+            visible_jobs.push(&job.settings.spec);
             for edge in stored_edges(job) {
                 if edge.to.kind != NodeKind::Topic || may_describe(&edge.to.name).await? {
                     edges.push(edge);
@@ -313,6 +334,16 @@ pub(crate) async fn of_topic(
     }
 
     let start = node(NodeKind::Topic, topic);
+    let inputs = edges.iter().map(|edge| &edge.from).chain([&start]);
+    let inputs = BTreeSet::from_iter(
+        inputs
+            .filter(|input| input.kind == NodeKind::Topic)
+            .cloned(),
+    );
+    for spec in visible_jobs {
+        edges.extend(pattern_edges(spec, &inputs));
+    }
+
     let upstream = take_reachable(&mut edges, &start, Direction::Upstream);
     let downstream = take_reachable(&mut edges, &start, Direction::Downstream);
     Ok(upstream.into_iter().rev().chain(downstream).collect())

@@ -472,7 +472,7 @@ impl JobRequest {
         }
         if self.kind == JobKind::Cdc {
             let mut client = self.caller.client().await?;
-            Box::pin(provision::check_unused(&mut client, spec, old)).await?;
+            Box::pin(provision::check_capture_topics(&mut client, spec, old)).await?;
         }
 
         let mut prepared = Prepared::default();

@@ -79,7 +79,9 @@ fn check(spec: &JobSpec) -> Result<()> {
             "the records of several topics have no order in this output: if the topics share no \
              keys, set `allow_stale_rows`"
         }
-        (PipelineSource::Database(cdc), output) if cdc.tables.len() > 1 && output.is_keyed() => {
+        (PipelineSource::Database(cdc), output)
+            if (cdc.tables.len() > 1 || cdc.has_table_patterns()) && output.is_keyed() =>
+        {
             "the keys of several tables would collide in this output: use one pipeline for each \
              table"
         }

@@ -14,7 +14,9 @@
 //! A *secret* is a file with credentials, which a job refers to by name.
 
 use maud::{Html, html};
-use tailwater_analytics_api::{Job, JobKind, JobState, JobStatus, SourceStatus, setting_text};
+use tailwater_analytics_api::{
+    Job, JobKind, JobSpec, JobState, JobStatus, SourceStatus, setting_text,
+};
 
 use crate::context::Context;
 use crate::error::Result;
@@ -217,7 +219,7 @@ fn cdc_fields() -> Html {
     let decimals = ["precise", "string", "double"].map(|mode| (mode, mode));
     html! {
         (form::required("PostgreSQL, MySQL or MariaDB URL", "database", "postgres://cdc@db/shop or mysql://cdc@db"))
-        (form::required("Tables, separated by commas", "tables", "public.orders"))
+        (form::required("Tables or patterns, separated by commas", "tables", "public.orders"))
         div.fields { (secret("Password secret", "password_secret")) (secret("CA secret", "ca_secret")) }
         div.fields {
             (form::select("Encoding", "encoding", &encodings, None))
@@ -230,9 +232,15 @@ fn bytes(count: Option<u64>) -> String {
     format::or_unknown(count.map(|count| count as f64), format::bytes)
 }
 
-fn source_card(source: &SourceStatus, topics: &[String]) -> Html {
+fn source_card(source: &SourceStatus, spec: &JobSpec) -> Html {
+    // The topics of a capture's patterns are found in the list of all topics.
+    let capture = spec.capture().filter(|_| spec.kind() == JobKind::Cdc);
+    let prefix = capture
+        .filter(|capture| capture.has_table_patterns() && capture.routes.is_empty())
+        .map(|capture| format!("{}.", capture.topic_prefix(&spec.name)));
     let body = html! { table { tbody {
-        @for topic in topics { tr { td.muted { "Topic" } td { a href=(Location::topic(topic)) { (topic) } } } }
+        @if let Some(prefix) = prefix { tr { td.muted { "Topics" } td { a href=(Location::new("/topics").with("topics.q", &prefix)) { (prefix) "*" } } } }
+        @for topic in &spec.written_topics() { tr { td.muted { "Topic" } td { a href=(Location::topic(topic)) { (topic) } } } }
         @if !source.slot.is_empty() { tr { td.muted { "Slot" } td.mono { (source.slot) } } }
         tr { td.muted { "Retained log" } td { (bytes(source.retained_bytes)) } }
         @if let Some(at) = source.compared_ms { tr { td.muted { "Last compared" } td { (format::time(at, "%b %-d, %H:%M")) } } }
@@ -383,7 +391,7 @@ fn tables(job: &Job, location: &Location) -> Html {
     html! {
         div.grid {
             @if let Some(source) = &job.status.source {
-                (source_card(source, &job.spec.written_topics()))
+                (source_card(source, &job.spec))
             } @else {
                 (card("Partitions", &instance.unwrap_or_default(), &table.render(location, partitions.collect())))
             }

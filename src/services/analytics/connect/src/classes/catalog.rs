@@ -3,23 +3,19 @@
 //!
 //! Each row has a property's name, the dotted path of the job setting that it sets, its format and
 //! its help text. An empty path means that the value is only checked, or that one of the
-//! `complete_*` functions below uses it. A property has Kafka Connect's or Debezium's name where it
-//! means the same.
-
-use std::net::Ipv6Addr;
+//! `complete_*` functions below uses it. A property has Kafka Connect's name where it means the
+//! same. The properties of captures are in `debezium`.
 
 use serde_json::{Value, json};
 use tailwater_analytics_api::ConnectorConfig;
-use tailwater_schema::rest::escape;
 
-use super::Format::{Boolean, Code, List, Names, Number, NumberOrZero, OneOf, Secret, Text};
+use super::Format::{Boolean, Code, List, Number, OneOf, Secret, Text};
+use super::debezium::{CAPTURE, MYSQL_SOURCE, POSTGRES_SOURCE, complete_mysql, complete_postgres};
 use super::{Class, Errors, Format, Property};
 
-const JSON: &str = "org.apache.kafka.connect.json.JsonConverter";
-const AVRO: &str = "io.confluent.connect.avro.AvroConverter";
 const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
 
-const fn optional(
+pub(super) const fn optional(
     name: &'static str,
     setting: &'static str,
     format: Format,
@@ -35,7 +31,7 @@ const fn optional(
     }
 }
 
-const fn required(
+pub(super) const fn required(
     name: &'static str,
     setting: &'static str,
     format: Format,
@@ -49,7 +45,7 @@ const fn required(
 
 impl Property {
     /// Sets the default that the property's definition shows.
-    const fn or(self, default: &'static str) -> Self {
+    pub(super) const fn or(self, default: &'static str) -> Self {
         Self {
             default: Some(default),
             ..self
@@ -83,45 +79,6 @@ pub(super) const COMMON: &[Property] = &[
     optional("errors.tolerance", "", OneOf(&["none", "all"]), "Whether to skip invalid records. By default the task fails.").or("none"),
     optional("start.over", "start_over", Boolean, "Whether to start as a new connector on topics that a link has copied.").or("false"),
     optional("kafka.credentials", "credentials_secret", Secret, "Client properties to log in with, instead of a token of the creator."),
-];
-
-#[rustfmt::skip]
-const CAPTURE: &[Property] = &[
-    required("database.hostname", "", Text, "The server's name or address."),
-    optional("database.port", "", Number, "The server's port, if it is not the usual one."),
-    required("database.user", "", Text, "The user."),
-    optional("database.password", "cdc.password_secret", Secret, "The user's password."),
-    optional("database.sslrootcert", "cdc.ca_secret", Secret, "The CAs in PEM, instead of the system's."),
-    required("table.include.list", "cdc.tables", Names, "The tables, each with its schema or database."),
-    optional("topic.prefix", "name", Text, "The start of the topics' names, and the job's name. The default is the connector's."),
-    optional("decimal.handling.mode", "cdc.decimals", OneOf(&["precise", "string", "double"]), "The form of decimals.").or("precise"),
-    optional("column.text.list", "cdc.text_columns", Names, "The columns to capture as text, each as SCHEMA.TABLE.COLUMN."),
-    optional("key.converter", "", OneOf(&[JSON, AVRO]), "The same as value.converter."),
-    optional("value.converter", "", OneOf(&[JSON, AVRO]), "The encoding. Avro uses the service's registry.").or(JSON),
-    optional("key.converter.schemas.enable", "", Boolean, "The same as value.converter.schemas.enable."),
-    optional("value.converter.schemas.enable", "", Boolean, "Whether JSON includes the schema.").or("true"),
-    optional("snapshot.mode", "", OneOf(&["initial"]), "Each table starts with a snapshot.").or("initial"),
-    optional("auto.snapshot", "cdc.auto_snapshot", Boolean, "Whether to read a table again when DDL or an unlogged write changes its rows. By default, only to fill an added column."),
-    optional("skipped.operations", "", OneOf(&["none"]), "TRUNCATE is captured too.").or("none"),
-    optional("tombstones.on.delete", "", OneOf(&["true"]), "A tombstone follows each delete.").or("true"),
-    optional("include.schema.changes", "", OneOf(&["false"]), "There is no topic with DDL.").or("false"),
-    optional("exactly.once.support", "", OneOf(&["requested", "required"]), "Changes are always captured exactly once.").or("requested"),
-];
-
-#[rustfmt::skip]
-const POSTGRES_SOURCE: &[Property] = &[
-    required("database.dbname", "", Text, "The database."),
-    optional("database.sslmode", "", OneOf(&["disable", "require", "verify-ca", "verify-full"]), "TLS, which by default is verified unless the server is local."),
-    optional("plugin.name", "", OneOf(&["pgoutput"]), "The logical decoding plugin.").or("pgoutput"),
-    optional("slot.keep.on.delete", "cdc.keep_slot", Boolean, "Whether the replication slot outlives the connector. By default it is dropped.").or("false"),
-];
-
-#[rustfmt::skip]
-const MYSQL_SOURCE: &[Property] = &[
-    optional("database.ssl.mode", "", OneOf(&["disabled", "required", "verify_ca", "verify_identity", "disable", "trust", "verify-ca", "verify-full"]), "TLS, which by default is verified unless the server is local."),
-    optional("global.lock", "cdc.global_lock", Boolean, "Whether a snapshot may take the global read lock, which can stall other queries.").or("false"),
-    optional("verify.interval.ms", "cdc.verify_interval_ms", NumberOrZero, "The time between full reads of each table, which find writes with sql_log_bin=0. 0 turns them off.").or("86400000"),
-    optional("ignore.cascades", "cdc.ignore_cascades", Boolean, "Whether to accept that changes by cascading foreign keys are missing.").or("false"),
 ];
 
 #[rustfmt::skip]
@@ -260,7 +217,7 @@ const KAFKA: &[Property] = &[
     optional("keep.schema.ids", "pipeline.output.kafka.keep_schema_ids", Boolean, "Whether schema IDs mean the same in both clusters.").or("false"),
 ];
 
-fn get<'a>(config: &'a ConnectorConfig, key: &str) -> Option<&'a str> {
+pub(super) fn get<'a>(config: &'a ConnectorConfig, key: &str) -> Option<&'a str> {
     config.get(key).map(|value| value.trim())
 }
 
@@ -284,79 +241,6 @@ pub(super) fn complete_error_policy(
         }
         (_, None) => {}
     }
-}
-
-/// Returns `USER@HOST[:PORT]`.
-fn authority(config: &ConnectorConfig, errors: &mut Errors<'_>) -> String {
-    let mut host = config["database.hostname"]
-        .trim()
-        .trim_matches(['[', ']'])
-        .to_owned();
-    if host.parse::<Ipv6Addr>().is_ok() {
-        host = format!("[{host}]");
-    } else if host.contains(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c)) {
-        errors.insert(
-            "database.hostname",
-            "expected one host name or address".to_owned(),
-        );
-    }
-
-    let port = get(config, "database.port")
-        .map(|port| format!(":{port}"))
-        .unwrap_or_default();
-    format!("{}@{host}{port}", escape(config["database.user"].trim()))
-}
-
-/// Returns the encoding of a database source's records. The converters of keys and values must
-/// agree on it.
-fn encoding(config: &ConnectorConfig, errors: &mut Errors<'_>) -> Value {
-    let mut encoding_of = |converter: &str, schemas: &'static str| {
-        let is_avro = get(config, converter) == Some(AVRO);
-        let omits_schemas = get(config, schemas) == Some("false");
-        if is_avro && omits_schemas {
-            errors.insert(schemas, "Avro always has schemas".to_owned());
-        }
-        if is_avro {
-            "avro"
-        } else if omits_schemas {
-            "schemaless-json"
-        } else {
-            "json"
-        }
-    };
-    let key = encoding_of("key.converter", "key.converter.schemas.enable");
-    let value = encoding_of("value.converter", "value.converter.schemas.enable");
-
-    if key != value {
-        errors.insert(
-            "key.converter",
-            "keys and values must have the same converter and the same schemas.enable".to_owned(),
-        );
-    }
-    value.into()
-}
-
-fn complete_postgres(config: &ConnectorConfig, spec: &mut Value, errors: &mut Errors<'_>) {
-    let query = get(config, "database.sslmode")
-        .map(|mode| format!("?sslmode={mode}"))
-        .unwrap_or_default();
-    let database = escape(config["database.dbname"].trim());
-    spec["cdc"]["postgres"] =
-        format!("postgres://{}/{database}{query}", authority(config, errors)).into();
-    spec["cdc"]["encoding"] = encoding(config, errors);
-}
-
-fn complete_mysql(config: &ConnectorConfig, spec: &mut Value, errors: &mut Errors<'_>) {
-    // Debezium's connectors for MySQL and MariaDB name the modes differently.
-    let query = match get(config, "database.ssl.mode") {
-        None => "",
-        Some("disabled" | "disable") => "?sslmode=disable",
-        Some("required" | "trust") => "?sslmode=require",
-        Some("verify_ca" | "verify-ca") => "?sslmode=verify-ca",
-        Some(_) => "?sslmode=verify-full",
-    };
-    spec["cdc"]["mysql"] = format!("mysql://{}{query}", authority(config, errors)).into();
-    spec["cdc"]["encoding"] = encoding(config, errors);
 }
 
 fn joined_topics(config: &ConnectorConfig) -> Value {

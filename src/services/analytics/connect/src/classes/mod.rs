@@ -3,16 +3,19 @@
 //!
 //! Each [`Class`] in `catalog` lists its properties. [`Class::translate`] parses each value and
 //! stores it at the property's path in the JSON of a [`JobSpec`]. The class's `complete` function
-//! then adds the settings that depend on several properties. A property that would have no effect
+//! then adds the settings that depend on several properties. A property that cannot be honoured
 //! is an error.
 
 mod catalog;
+mod debezium;
+mod transforms;
 
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 use tailwater_analytics_api::{
-    BUILT_IN_PREFIX, CONNECTOR_CLASS, ConnectorConfig, JobConnector, JobSpec, TargetState,
+    BUILT_IN_PREFIX, CONNECTOR_CLASS, ConnectorConfig, JobConnector, JobSpec, RuleError,
+    TargetState, check_pattern,
 };
 use tailwater_jobs::secret_patterns::is_url_with_credential;
 
@@ -33,7 +36,7 @@ pub(crate) struct Class {
     groups: &'static [&'static [Property]],
     /// Adds the settings that depend on several properties to the job's JSON. It is called only if
     /// each property is valid by itself.
-    complete: fn(&ConnectorConfig, &mut Value, &mut Errors<'_>),
+    complete: for<'a> fn(&'a ConnectorConfig, &mut Value, &mut Errors<'a>),
 }
 
 struct Property {
@@ -58,7 +61,9 @@ enum Format {
     NumberOrZero,
     Boolean,
     List,
-    /// A list of regular expressions in Debezium, of which only literal names are accepted.
+    /// A list of regular expressions, which ignore case.
+    Patterns,
+    /// The same, except that an entry with no special character but `.` is an exact name.
     Names,
     /// `${secret:NAME}`.
     Secret,
@@ -87,10 +92,28 @@ enum ValueError {
     NotPositiveOrZero,
     #[error("expected true or false")]
     NotBoolean,
-    #[error("regular expressions are not supported; list each name")]
-    Pattern,
+    #[error("it has an invalid regular expression: {0}")]
+    Pattern(String),
     #[error("this class supports only {}", .0.join(", "))]
     NotOneOf(&'static [&'static str]),
+}
+
+/// Splits a list of regular expressions at its commas, except those within brackets, as in `a{1,2}`.
+fn split_expressions(list: &str) -> Vec<&str> {
+    let mut depth = 0_usize;
+    let mut is_escaped = false;
+    let is_separator = |character| {
+        match character {
+            _ if is_escaped => is_escaped = false,
+            '\\' => is_escaped = true,
+            '(' | '[' | '{' => depth += 1,
+            ')' | ']' | '}' => depth = depth.saturating_sub(1),
+            _ => return character == ',' && depth == 0,
+        }
+        false
+    };
+    let entries = list.split(is_separator).map(str::trim);
+    entries.filter(|entry| !entry.is_empty()).collect()
 }
 
 impl Format {
@@ -126,15 +149,29 @@ impl Format {
                 .map_err(|_| ValueError::NotBoolean)?
                 .into(),
             Self::List => list(text),
-            Self::Names => match text.replace("\\.", ".") {
-                names if names.contains(|c| "\\*+?|^$()[]{}".contains(c)) => {
-                    return Err(ValueError::Pattern);
-                }
-                names => list(&names),
-            },
+            Self::Patterns | Self::Names => {
+                let entries = split_expressions(text).into_iter();
+                let patterns = entries.map(|entry| self.pattern(entry));
+                patterns.collect::<std::result::Result<_, _>>()?
+            }
             Self::OneOf(values) if values.contains(&text) => text.into(),
             Self::OneOf(values) => return Err(ValueError::NotOneOf(values)),
         })
+    }
+
+    /// Converts a regular expression to an entry of one of a capture's lists.
+    fn pattern(self, expression: &str) -> std::result::Result<Value, ValueError> {
+        let name = expression.replace("\\.", ".");
+        let is_special = |character| "\\*+?|^$()[]{}/".contains(character);
+        if matches!(self, Self::Names) && !name.contains(is_special) {
+            return Ok(name.into());
+        }
+
+        let pattern = format!("/{expression}/");
+        match check_pattern(&pattern) {
+            Err(RuleError::Regex { reason, .. }) => Err(ValueError::Pattern(reason)),
+            _ => Ok(pattern.into()),
+        }
     }
 
     fn choices(self) -> &'static [&'static str] {
@@ -153,7 +190,7 @@ fn definition(name: &str, property: Option<&Property>) -> Value {
         Format::Text | Format::Code | Format::OneOf(_) => "STRING",
         Format::Number | Format::NumberOrZero => "LONG",
         Format::Boolean => "BOOLEAN",
-        Format::List | Format::Names => "LIST",
+        Format::List | Format::Patterns | Format::Names => "LIST",
         Format::Secret => "PASSWORD",
     };
     let doc = property.map(|property| match format {
@@ -233,11 +270,15 @@ impl Class {
             .collect()
     }
 
+    fn is_capture(&self) -> bool {
+        self.property("table.include.list").is_some()
+    }
+
     fn explain_unknown(&self, name: &str) -> String {
-        if ["database.server.id", "database.include.list"].contains(&name)
-            || name.starts_with("schema.history.internal")
+        if self.is_capture()
+            && let Some(advice) = debezium::advice(name)
         {
-            return "not needed, remove it".to_owned();
+            return advice.to_owned();
         }
         format!(
             "not supported, see `tailwater connectors classes {}`",
@@ -265,9 +306,16 @@ impl Class {
         }
 
         let mut errors = Errors::new();
-        for key in config.keys() {
-            if self.property(key).is_none() {
+        for (key, text) in config {
+            if self.property(key).is_some() {
+                continue;
+            }
+            if !self.is_capture() || !debezium::takes_unlisted(key) {
                 errors.insert(key.as_str(), self.explain_unknown(key));
+            } else if let Err(error @ (ValueError::Variable | ValueError::Credential)) =
+                Format::Text.parse(text)
+            {
+                errors.insert(key.as_str(), error.to_string());
             }
         }
 

@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tailwater_client::{Client, Config, ErrorCode, Record, Tokio};
+use tailwater_analytics_api::JobSpec;
+use tailwater_client::{Client, Config, ErrorCode, NewTopic, Record, Tokio};
 use tailwater_security::Operation::{DescribeConfigs, Write};
 use uuid::Uuid;
 
@@ -91,6 +92,7 @@ impl TopicClaim {
 
 /// The claims of a job, and the connection by which it adds topics.
 pub(super) struct AddedTopics {
+    spec: JobSpec,
     kafka: Config,
     client: Option<Box<Client<Tokio>>>,
     claims: BTreeMap<Arc<str>, TopicClaim>,
@@ -103,8 +105,9 @@ pub(super) struct AddedTopics {
 }
 
 impl AddedTopics {
-    pub(super) fn new(kafka: &Config) -> Self {
+    pub(super) fn new(spec: &JobSpec, kafka: &Config) -> Self {
         Self {
+            spec: spec.clone(),
             kafka: Config {
                 reads_uncommitted: true,
                 ..kafka.clone()
@@ -180,7 +183,7 @@ impl AddedTopics {
         let is_used = if let Some(existing) = find(client, name).await? {
             !is_unused(&existing)
         } else {
-            create(client, name).await?;
+            create(client, &capture_topic(&self.spec, name)).await?;
             false
         };
 
@@ -240,8 +243,8 @@ impl AddedTopics {
 }
 
 /// Creates a topic, and waits until it is visible.
-async fn create(client: &mut Client<Tokio>, name: &str) -> Result<(), AddTopicError> {
-    match client.create_topic(&capture_topic(name), false).await {
+async fn create(client: &mut Client<Tokio>, topic: &NewTopic) -> Result<(), AddTopicError> {
+    match client.create_topic(topic, false).await {
         Ok(()) => {}
         Err(error) if error.error_code() == Some(ErrorCode::TopicAlreadyExists) => {}
         Err(error) if error.error_code().is_some() && !error.is_retriable() => {
@@ -249,6 +252,6 @@ async fn create(client: &mut Client<Tokio>, name: &str) -> Result<(), AddTopicEr
         }
         Err(error) => return Err(JobError::from(error).into()),
     }
-    created_id(client, name).await?;
+    created_id(client, &topic.name).await?;
     Ok(())
 }

@@ -209,7 +209,7 @@ impl<'a> Driver<'a> {
     ) -> Result<Self, JobError> {
         let setup = &context.setup;
         let mut inputs = Inputs::connect(&context.kafka).await?;
-        let mut outputs = Outputs::new(setup.spec.state_topic(setup.id), &context.kafka);
+        let mut outputs = Outputs::new(context);
         refresh_outputs(setup, &mut inputs, &mut outputs).await?;
 
         // Fence earlier workers before reading the state topic, so that they cannot change it

@@ -13,11 +13,10 @@ use std::sync::Arc;
 
 use tailwater_analytics_api::STATE_TOPIC_PREFIX;
 use tailwater_client::now_ms;
-use tailwater_client::{
-    Client, Config, Error, Record, Tokio, TransactionalProducer, partition_of_key,
-};
+use tailwater_client::{Client, Error, Record, Tokio, TransactionalProducer, partition_of_key};
 use uuid::Uuid;
 
+use super::ProcessorContext;
 use super::added_topics::{AddTopicError, AddedTopics, TopicClaim};
 use super::output_topic::{DEFAULT_BATCH_BYTES, OutputTopic};
 use super::provision::{find, is_unused};
@@ -136,11 +135,12 @@ impl Outputs {
         BATCH_OVERHEAD_BYTES + payload_bytes + header_bytes.sum::<usize>()
     }
 
-    pub(super) fn new(state_topic: String, kafka: &Config) -> Self {
+    pub(super) fn new(context: &ProcessorContext) -> Self {
+        let setup = &context.setup;
         Self {
-            state_topic: state_topic.into(),
+            state_topic: setup.spec.state_topic(setup.id).into(),
             topics: BTreeMap::new(),
-            added: Some(AddedTopics::new(kafka)),
+            added: Some(AddedTopics::new(&setup.spec, &context.kafka)),
             ..Self::detached(Vec::new())
         }
     }

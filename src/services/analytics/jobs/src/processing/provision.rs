@@ -166,21 +166,30 @@ pub(crate) async fn create_outputs(
     Ok(())
 }
 
-/// Returns the settings of a new topic for a captured table.
-pub(super) fn capture_topic(name: &str) -> NewTopic {
+/// Returns the settings of a new topic for a table of the capture `spec`.
+pub(super) fn capture_topic(spec: &JobSpec, name: &str) -> NewTopic {
     // Compression makes a record slightly larger if its bytes are random.
     let message_bytes_max = RECORD_BYTES_MAX + RECORD_BYTES_MAX / 64;
+    let mut configs = BTreeMap::from([
+        ("cleanup.policy".to_owned(), "delete".to_owned()),
+        (
+            "max.message.bytes".to_owned(),
+            message_bytes_max.to_string(),
+        ),
+    ]);
+
+    let capture = spec.capture();
+    for entry in capture.iter().flat_map(|capture| &capture.topic_configs) {
+        let (key, value) = entry.split_once('=').unwrap_or((entry, ""));
+        configs.insert(key.to_owned(), value.to_owned());
+    }
     NewTopic {
         name: name.to_owned(),
-        partitions: Some(1),
-        replicas: None,
-        configs: vec![
-            ("cleanup.policy".to_owned(), "delete".to_owned()),
-            (
-                "max.message.bytes".to_owned(),
-                message_bytes_max.to_string(),
-            ),
-        ],
+        partitions: capture
+            .and_then(|capture| capture.topic_partitions)
+            .or(Some(1)),
+        replicas: capture.and_then(|capture| capture.topic_replicas),
+        configs: configs.into_iter().collect(),
     }
 }
 
@@ -188,7 +197,7 @@ pub(super) fn capture_topic(name: &str) -> NewTopic {
 async fn create_capture_topics(client: &mut Client<Tokio>, spec: &JobSpec) -> Result<(), JobError> {
     for name in &spec.written_topics() {
         if find(client, name).await?.is_none()
-            && let Err(error) = client.create_topic(&capture_topic(name), false).await
+            && let Err(error) = client.create_topic(&capture_topic(spec, name), false).await
             && error.error_code() != Some(ErrorCode::TopicAlreadyExists)
         {
             return Err(ServiceError::from(error).into());
@@ -202,7 +211,7 @@ async fn create_capture_topics(client: &mut Client<Tokio>, spec: &JobSpec) -> Re
 /// and a table for which a new snapshot is requested, since that replaces the earlier rows.
 ///
 /// The worker checks each topic again when it adds it. This check only tells the user at once.
-pub(crate) async fn check_unused(
+pub(crate) async fn check_capture_topics(
     client: &mut Client<Tokio>,
     spec: &JobSpec,
     old: Option<&JobSpec>,
@@ -210,6 +219,18 @@ pub(crate) async fn check_unused(
     let (Some(capture), Some(rules)) = (spec.capture(), spec.table_rules()) else {
         return Ok(());
     };
+
+    // Let the broker check the settings of new topics, which may not be needed until much later.
+    let sample = capture_topic(spec, &rules.topic("schema.table"));
+    if let Err(error) = client.create_topic(&sample, true).await
+        && let Some(
+            ErrorCode::InvalidConfig
+            | ErrorCode::InvalidPartitions
+            | ErrorCode::InvalidReplicationFactor,
+        ) = error.error_code()
+    {
+        return Err(JobError::Invalid(error.to_string()));
+    }
     if capture.skip_snapshot {
         return Ok(());
     }
