@@ -62,7 +62,8 @@ class Delta(Table):
         return DeltaTable(self.location, storage_options=self.server.client_environment() if self.in_bucket else None)
 
     def read(self):
-        return self.load().to_pyarrow_table()
+        # The default engine does not support deletion vectors.
+        return self.load().to_pyarrow_table(engine="datafusion")
 
 
 class Parquet(Table):

@@ -209,4 +209,4 @@ class ServicesWorkload:
         return [it.value() for it in self.cluster.consume(topic)]
 
     def _rows(self, name):
-        return DeltaTable(self.cluster.work / name).to_pyarrow_table().to_pylist()
+        return DeltaTable(self.cluster.work / name).to_pyarrow_table(engine="datafusion").to_pylist()

@@ -160,6 +160,10 @@ pub(crate) struct SinkOptions {
     /// failing
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     order_by_timestamp: Option<bool>,
+    /// With --mode merge, rewrite each file that has a changed row, for readers without position
+    /// deletes or deletion vectors
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    copy_on_write: Option<bool>,
     /// File in the service's secrets directory with the Iceberg catalog's credentials
     #[arg(long, value_name = "NAME")]
     catalog_secret: Option<String>,

@@ -68,6 +68,10 @@ pub struct SinkSpec {
     /// that stops the sink.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub order_by_timestamp: bool,
+    /// Whether a merge rewrites each file that has a changed row, for readers that support neither
+    /// position deletes nor deletion vectors.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub copy_on_write: bool,
     /// Whether the sink combines the small files of an Iceberg or Delta Lake table.
     /// [`SinkMode::Merge`] always does.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -98,6 +102,7 @@ impl Default for SinkSpec {
             decode_keys: false,
             mode: SinkMode::Append,
             order_by_timestamp: false,
+            copy_on_write: false,
             compact: false,
             compression: SinkCompression::default(),
             commit_interval_ms: 60_000,

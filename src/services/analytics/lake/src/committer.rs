@@ -4,7 +4,8 @@
 //! The sink's writer sets a schema, calls [`Committer::upload`] for each file, and then calls
 //! [`Committer::commit`] with the files and the topic's next offsets. A sink that replaces files
 //! first lists them with [`Committer::files`]. One such sink is a *merge*, which keeps the latest
-//! row of each key.
+//! row of each key. It can also delete single rows of a file, which each format records in its own
+//! way: as position deletes in Iceberg, and as deletion vectors in Delta Lake.
 //!
 //! A commit also stores *fingerprints*, which include a checksum of the last record of each
 //! partition. They reveal a log that was truncated and has grown again.
@@ -14,6 +15,7 @@ use std::sync::Arc;
 use arrow::datatypes::SchemaRef;
 use async_trait::async_trait;
 use bytes::Bytes;
+use roaring::RoaringBitmap;
 use tailwater_jobs::JobError;
 use tailwater_source::{Fingerprints, Offsets};
 use uuid::Uuid;
@@ -46,13 +48,10 @@ pub(crate) fn only_appends() -> JobError {
 }
 
 /// A data file that is part of a table.
-#[derive(Debug)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct StoredFile {
     /// The name below the table's location.
     pub name: String,
-    /// What a committer needs to remove the file: the URL of its Iceberg manifest, or its path as
-    /// the Delta log spells it.
-    pub reference: Arc<str>,
     pub size_bytes: u64,
     /// The number of rows, or 0 if a Delta writer has not recorded it.
     pub rows: u64,
@@ -62,6 +61,56 @@ pub(crate) struct StoredFile {
     pub constants: Vec<(String, Option<String>)>,
     /// The lowest and highest `_key`, if they are known and the column has no nulls.
     pub key_bounds: Option<Bounds<String>>,
+    /// The positions of the rows that readers skip. The first row has position 0.
+    pub deleted: RoaringBitmap,
+}
+
+impl StoredFile {
+    /// Returns this file with further rows deleted.
+    pub(crate) fn without_rows(&self, rows: &RoaringBitmap) -> Self {
+        let mut file = self.clone();
+        file.deleted |= rows;
+
+        // Another engine may have recorded positions that the file does not have.
+        if let Ok(end @ 1..) = u32::try_from(file.rows) {
+            file.deleted.remove_range(end..);
+        }
+        file
+    }
+
+    /// Estimates the size of the rows that are not deleted.
+    pub(crate) fn live_bytes(&self) -> u64 {
+        if self.rows == 0 {
+            return self.size_bytes;
+        }
+        let live_rows = self.rows.saturating_sub(self.deleted.len());
+        let bytes = u128::from(self.size_bytes) * u128::from(live_rows) / u128::from(self.rows);
+        bytes as u64
+    }
+}
+
+/// The rows that a commit deletes from a file that stays in the table.
+#[derive(Debug, Clone)]
+pub(crate) struct RowDeletes {
+    pub file: Arc<StoredFile>,
+    /// The positions of rows that were not deleted before.
+    pub rows: RoaringBitmap,
+}
+
+/// The place of a table's data files, for work that runs apart from the committer.
+#[derive(Clone)]
+pub(crate) struct FileStore {
+    pub location: Location,
+    pub options: TableOptions,
+    /// The format's rule for the name of a new file.
+    pub naming: fn(&TableOptions, &DataFile) -> String,
+}
+
+impl FileStore {
+    /// Returns the name of a new file below the location.
+    pub(crate) fn name_of(&self, file: &DataFile) -> String {
+        (self.naming)(&self.options, file)
+    }
 }
 
 /// The kind of a commit. All but an append require that the table has not changed since
@@ -81,6 +130,28 @@ pub(crate) struct FileChanges {
     pub operation: Operation,
     pub added: Vec<DataFile>,
     pub removed: Vec<Arc<StoredFile>>,
+    /// Empty unless the committer [deletes rows](Committer::deletes_rows).
+    pub deletes: Vec<RowDeletes>,
+}
+
+impl FileChanges {
+    /// Returns a commit that changes no files.
+    pub(crate) fn new(operation: Operation) -> Self {
+        Self {
+            operation,
+            added: Vec::new(),
+            removed: Vec::new(),
+            deletes: Vec::new(),
+        }
+    }
+
+    /// Returns a commit that removes the files `removed`.
+    pub(crate) fn removing(operation: Operation, removed: Vec<Arc<StoredFile>>) -> Self {
+        Self {
+            removed,
+            ..Self::new(operation)
+        }
+    }
 }
 
 /// Evidence that a table has returned to an earlier version since the sink's last commit.
@@ -156,7 +227,18 @@ pub(crate) trait Committer: Send + Sync {
         false
     }
 
-    /// Returns the table's location and its current data files.
+    /// Returns whether commits may delete single rows. Otherwise their files must be rewritten.
+    fn deletes_rows(&self) -> bool {
+        false
+    }
+
+    /// Returns the place of the table's data files, unless that is not known before its creation.
+    fn store(&self) -> Option<FileStore> {
+        None
+    }
+
+    /// Returns the table's location and its current data files. It reads only the metadata and the
+    /// deletes that are new since the last call.
     async fn files(&mut self) -> Result<(Location, Vec<Arc<StoredFile>>)> {
         Err(only_appends())
     }
@@ -184,6 +266,8 @@ pub(crate) struct TableOptions {
     pub removes_files: bool,
     /// The ID of the job, if its first commit replaces all rows.
     pub overwriting_job: Option<Uuid>,
+    /// Whether the sink wants to delete single rows, which the table may not allow.
+    pub deletes_rows: bool,
 }
 
 impl TableOptions {

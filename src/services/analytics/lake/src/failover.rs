@@ -134,11 +134,7 @@ impl TableOpener {
                 (None, Some(schema)) => committer.set_schema(schema.clone()).await?,
                 (Some(_), _) => {}
             }
-            let changes = FileChanges {
-                operation: Operation::Append,
-                added: Vec::new(),
-                removed: Vec::new(),
-            };
+            let changes = FileChanges::new(Operation::Append);
             match committer.commit(changes, &offsets).await {
                 // The next iteration reads the table again, and finds out whose seal it has.
                 Ok(()) | Err(JobError::Conflict(_)) => {}

@@ -18,6 +18,7 @@ use parquet::errors::Result;
 use parquet::file::metadata::ParquetMetaData;
 use parquet::file::properties::WriterProperties;
 use parquet::file::statistics::Statistics;
+use roaring::RoaringBitmap;
 use uuid::Uuid;
 
 use crate::partitioning::Partition;
@@ -46,6 +47,8 @@ pub(crate) struct DataFile {
     pub rows: u64,
     pub size_bytes: u64,
     pub columns: Vec<ColumnStatistics>,
+    /// The positions of the rows that were deleted while a compaction was writing the file.
+    pub deleted: RoaringBitmap,
 }
 
 /// The inclusive bounds of a column's values.
@@ -202,6 +205,7 @@ impl FileSet {
             rows: metadata.file_metadata().num_rows().unsigned_abs(),
             size_bytes: bytes.len() as u64,
             columns: statistics(&schema, &metadata, &self.with_nan),
+            deleted: RoaringBitmap::new(),
         };
         Ok(Some((file, bytes)))
     }

@@ -20,6 +20,7 @@ mod error;
 mod failover;
 mod files;
 mod iceberg;
+mod key_index;
 mod location;
 mod merge;
 mod output;
@@ -30,6 +31,8 @@ mod scan;
 mod sinks;
 #[cfg(test)]
 mod tests;
+mod tiers;
+mod workspace;
 mod writer;
 
 pub use sinks::Sinks;

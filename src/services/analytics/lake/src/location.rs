@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::TryStreamExt;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode};
@@ -22,6 +22,8 @@ use crate::error::{OrFatal, Result, blocking};
 pub(crate) const CONCURRENT_REQUESTS: usize = 8;
 /// The maximum size of a metadata file that is read.
 pub(crate) const READ_BYTES_MAX: usize = 128 << 20;
+/// The file with which [`Location::check_conditional_writes`] tests a location.
+pub(crate) const PROBE_NAME: &str = "_tailwater/probe";
 const LISTED_FILES_MAX: usize = 20_000_000;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The slowest transfer that does not time out.
@@ -77,6 +79,15 @@ impl Location {
             })
         })
         .await
+    }
+
+    /// Returns the location of a directory below this one.
+    pub(crate) fn child(&self, directory: &str) -> Result<Self> {
+        Ok(Self {
+            url: self.url_of(directory),
+            store: Arc::clone(&self.store),
+            root: self.path(directory)?,
+        })
     }
 
     pub(crate) fn url_of(&self, name: &str) -> String {
@@ -191,7 +202,7 @@ impl Location {
 
     /// Checks that [`Self::create`] works. Some S3-compatible servers ignore its condition.
     pub(crate) async fn check_conditional_writes(&self) -> Result<()> {
-        let create = || self.create("_tailwater/probe", Bytes::from_static(b"\n"));
+        let create = || self.create(PROBE_NAME, Bytes::from_static(b"\n"));
 
         // The second creation of the same file must fail, and so must the first if the file is left
         // from an earlier check.
@@ -217,6 +228,15 @@ impl Location {
         self.request(0, self.store.delete(&self.path(name)?))
             .await
             .map(drop)
+    }
+
+    /// Deletes files, a few at a time.
+    pub(crate) async fn delete_all(&self, names: Vec<String>) -> Result<()> {
+        stream::iter(names)
+            .map(|name| async move { self.delete(&name).await })
+            .buffer_unordered(CONCURRENT_REQUESTS)
+            .try_collect()
+            .await
     }
 
     /// Calls `visit` for the files below `directory`, in no particular order, with their names

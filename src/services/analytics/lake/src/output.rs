@@ -5,6 +5,7 @@
 //! [`Committer`] of the table's format. A *partition* here is one of the table's, not of the
 //! topic's.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
@@ -16,12 +17,11 @@ use tailwater_analytics_api::{SinkCompression, SinkSpec};
 use tailwater_service::is_memory_short;
 use tailwater_source::Offsets;
 
-use crate::committer::{
-    Committer, FileChanges, Operation, STORED_FILES_MAX, StoredFile, too_many_files,
-};
+use crate::committer::{Committer, FileChanges, Operation, STORED_FILES_MAX, too_many_files};
 use crate::error::{OrFatal, Result, blocking, conflict};
 use crate::files::{DataFile, FileSet, PartitionedBatch};
 use crate::location::CONCURRENT_REQUESTS;
+use crate::merge::Reload;
 use crate::rows::RowOptions;
 
 /// The size at which unfinished files are uploaded.
@@ -29,7 +29,7 @@ const BUFFER_BYTES_MAX: usize = 64 << 20;
 /// The size at which the writer asks for a commit. It is below `BUFFER_BYTES_MAX`, so that the
 /// commit usually comes first. An upload in the middle of a chunk of records would leave the rest
 /// of the chunk in a small file.
-const COMMIT_BYTES: usize = BUFFER_BYTES_MAX / 4 * 3;
+pub(crate) const COMMIT_BYTES: usize = BUFFER_BYTES_MAX / 4 * 3;
 /// The size at which the writer asks for a commit while memory is short.
 const LOW_MEMORY_COMMIT_BYTES: usize = BUFFER_BYTES_MAX / 16;
 /// The number of files at which the writer asks for a commit.
@@ -37,16 +37,18 @@ const FILES_MAX: usize = 1000;
 
 /// An encoder and uploader of rows. One thread encodes a batch while the caller prepares the next.
 pub(crate) struct TableOutput {
+    /// The committer of the table, or of the staging table during a reload.
     pub committer: Box<dyn Committer>,
-    options: Arc<RowOptions>,
-    compression: Compression,
+    pub reload: Option<Reload>,
+    pub options: Arc<RowOptions>,
+    pub compression: Compression,
     /// The task that adds the latest batch to the unfinished files.
     encoding: Option<BoxFuture<'static, Result<FileSet>>>,
     uploaded: Vec<DataFile>,
     /// Whether the sink should commit soon.
     pub is_full: bool,
-    /// The number of files that commits have added.
-    pub added_files: usize,
+    /// The names of the files that the last commit has added.
+    pub last_added: BTreeSet<String>,
     /// The size of the files that merges and compactions have replaced.
     pub rewritten_bytes: u64,
 }
@@ -59,6 +61,7 @@ impl TableOutput {
     ) -> Self {
         Self {
             committer,
+            reload: None,
             options,
             compression: match spec.compression {
                 SinkCompression::Zstd => Compression::ZSTD(ZstdLevel::default()),
@@ -70,13 +73,18 @@ impl TableOutput {
             encoding: None,
             uploaded: Vec::new(),
             is_full: false,
-            added_files: 0,
+            last_added: BTreeSet::new(),
             rewritten_bytes: 0,
         }
     }
 
     pub(crate) fn schema(&self) -> Result<SchemaRef> {
         self.committer.schema().ok_or_else(conflict)
+    }
+
+    /// Returns whether rows go to a staging table, which readers do not see.
+    pub(crate) fn is_reloading(&self) -> bool {
+        self.reload.is_some()
     }
 
     /// Adds rows that have all of the table's columns.
@@ -93,37 +101,29 @@ impl TableOutput {
         self.encode(rows).await
     }
 
-    /// Commits all rows since the last call.
+    /// Commits `changes` together with all rows since the last call.
     pub(crate) async fn commit(
         &mut self,
-        operation: Operation,
-        removed: Vec<Arc<StoredFile>>,
+        mut changes: FileChanges,
         offsets: &Offsets,
     ) -> Result<()> {
         self.flush().await?;
         self.is_full = false;
+        changes.added.append(&mut self.uploaded);
 
-        let added = std::mem::take(&mut self.uploaded);
-        let files = added.len();
-        let bytes = removed
-            .iter()
-            .map(|file| file.size_bytes)
-            .fold(0, u64::saturating_add);
-        self.committer
-            .commit(
-                FileChanges {
-                    operation,
-                    added,
-                    removed,
-                },
-                offsets,
-            )
-            .await?;
-
-        self.added_files += files;
-        if operation != Operation::Overwrite {
-            self.rewritten_bytes += bytes;
+        self.last_added.clear();
+        if let Some(store) = self.committer.store() {
+            let names = changes.added.iter().map(|file| store.name_of(file));
+            self.last_added.extend(names);
         }
+        let mut rewritten_bytes = 0;
+        if changes.operation != Operation::Overwrite {
+            let sizes = changes.removed.iter().map(|file| file.size_bytes);
+            rewritten_bytes = sizes.fold(0, u64::saturating_add);
+        }
+
+        self.committer.commit(changes, offsets).await?;
+        self.rewritten_bytes = self.rewritten_bytes.saturating_add(rewritten_bytes);
         Ok(())
     }
 

@@ -1,5 +1,5 @@
-//! Reads a lake table's Parquet files, so that a sink can rewrite them when it merges or compacts.
-//! Any engine may have written a file, with any earlier schema of the table.
+//! Reads a lake table's Parquet files, so that a sink can index or rewrite them. Any engine may
+//! have written a file, with any earlier schema of the table. Deleted rows are skipped.
 //!
 //! [`FileReader::open`] reads a file's footer, and [`FileScan::next`] fetches the byte ranges that
 //! the Parquet decoder asks for. [`conform`] then converts each batch to the table's current
@@ -16,34 +16,49 @@ use arrow::compute::{CastOptions, cast_with_options};
 use arrow::datatypes::{DataType, Field, Fields, Schema, SchemaRef, TimeUnit};
 use arrow::error::ArrowError;
 use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
 use parquet::DecodeResult;
-use parquet::arrow::arrow_reader::{ArrowReaderMetadata, ArrowReaderOptions};
+use parquet::arrow::arrow_reader::{
+    ArrowReaderMetadata, ArrowReaderOptions, RowSelection, RowSelectionPolicy,
+};
 use parquet::arrow::push_decoder::{ParquetPushDecoder, ParquetPushDecoderBuilder};
 use parquet::arrow::{PARQUET_FIELD_ID_META_KEY, ProjectionMask};
 use parquet::basic::Type;
 use parquet::errors::ParquetError;
 use parquet::file::metadata::{PageIndexPolicy, ParquetMetaData, ParquetMetaDataPushDecoder};
+use roaring::RoaringBitmap;
 
 use crate::committer::StoredFile;
 use crate::error::{OrFatal, Result, blocking};
-use crate::location::Location;
+use crate::location::{CONCURRENT_REQUESTS, Location};
 
 const BATCH_ROWS_MAX: u64 = 4096;
 const BATCH_BYTES: u64 = 4 << 20;
 /// The maximum compressed size of a row group or a footer, which is in memory as a whole.
 const FETCH_BYTES_MAX: u64 = 256 << 20;
+/// The size up to which a file is fetched as a whole, which saves two round trips.
+const WHOLE_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// An open data file.
 #[derive(Clone)]
 pub(crate) struct FileReader {
+    source: FileSource,
+    metadata: ArrowReaderMetadata,
+    row_count: u32,
+}
+
+/// The bytes of a file.
+#[derive(Clone)]
+struct FileSource {
     location: Location,
     file: Arc<StoredFile>,
-    metadata: ArrowReaderMetadata,
+    /// The whole file, if it is small.
+    content: Option<Bytes>,
 }
 
 /// A pass over some columns of a file.
 pub(crate) struct FileScan {
-    reader: FileReader,
+    source: FileSource,
     schema: SchemaRef,
     /// `None` while the decoder is on a blocking thread, and after the end or an error.
     decoder: Option<Box<ParquetPushDecoder>>,
@@ -51,38 +66,78 @@ pub(crate) struct FileScan {
 
 /// Returns the action for an error message about a file.
 fn reading(file: &StoredFile) -> String {
-    format!("read the data file {}", file.name)
+    format!("read the file {}", file.name)
 }
 
-async fn fetch(
-    location: &Location,
-    file: &StoredFile,
-    ranges: &[Range<u64>],
-) -> Result<Vec<Bytes>> {
-    let size = ranges
-        .iter()
-        .map(|range| range.end.saturating_sub(range.start))
-        .fold(0, u64::saturating_add);
-    if size > FETCH_BYTES_MAX {
-        return Err(format!(
-            "a row group exceeds {FETCH_BYTES_MAX} bytes; rewrite it with smaller ones"
-        ))
-        .or_fatal(&reading(file));
+impl FileSource {
+    async fn open(location: Location, file: Arc<StoredFile>) -> Result<Self> {
+        let mut content = None;
+        if file.size_bytes <= WHOLE_FILE_BYTES_MAX {
+            content = Some(location.get(&file.name).await?);
+        }
+        Ok(Self {
+            location,
+            file,
+            content,
+        })
     }
-    location.get_ranges(&file.name, ranges, size as usize).await
+
+    async fn fetch(&self, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
+        if let Some(content) = &self.content {
+            let slice = |range: &Range<u64>| {
+                let bytes = content.get(range.start as usize..range.end as usize)?;
+                Some(content.slice_ref(bytes))
+            };
+            let slices: Option<Vec<Bytes>> = ranges.iter().map(slice).collect();
+            return slices
+                .ok_or("it is shorter than its metadata says")
+                .or_fatal(&reading(&self.file));
+        }
+
+        let size = ranges
+            .iter()
+            .map(|range| range.end.saturating_sub(range.start))
+            .fold(0, u64::saturating_add);
+        if size > FETCH_BYTES_MAX {
+            return Err(format!(
+                "a row group exceeds {FETCH_BYTES_MAX} bytes; rewrite it with smaller ones"
+            ))
+            .or_fatal(&reading(&self.file));
+        }
+        self.location
+            .get_ranges(&self.file.name, ranges, size as usize)
+            .await
+    }
 }
 
 impl FileReader {
-    pub(crate) async fn open(location: &Location, file: &Arc<StoredFile>) -> Result<Self> {
-        let action = reading(file);
-        let decoder = ParquetMetaDataPushDecoder::try_new(file.size_bytes).or_fatal(&action)?;
-        let mut decoder = decoder.with_page_index_policy(PageIndexPolicy::Skip);
+    /// Opens files in their order, a few at a time.
+    pub(crate) fn open_all(
+        location: &Location,
+        files: Vec<Arc<StoredFile>>,
+    ) -> BoxStream<'static, Result<Self>> {
+        let location = location.clone();
+        stream::iter(files)
+            .map(move |file| Self::open(location.clone(), file))
+            .buffered(CONCURRENT_REQUESTS)
+            .boxed()
+    }
 
-        // The decoder asks for the footer's length, and then for the footer.
+    pub(crate) async fn open(location: Location, file: Arc<StoredFile>) -> Result<Self> {
+        let action = reading(&file);
+        let decoder = ParquetMetaDataPushDecoder::try_new(file.size_bytes).or_fatal(&action)?;
+        let source = FileSource::open(location, file).await?;
+
+        // With the offset index, a scan of a few rows fetches only their pages.
+        let mut decoder = decoder
+            .with_column_index_policy(PageIndexPolicy::Skip)
+            .with_offset_index_policy(PageIndexPolicy::Optional);
+
+        // The decoder asks for the footer's length, the footer and the offset index.
         let metadata = loop {
             match decoder.try_decode().or_fatal(&action)? {
                 DecodeResult::NeedsData(ranges) => {
-                    let data = fetch(location, file, &ranges).await?;
+                    let data = source.fetch(&ranges).await?;
                     decoder.push_ranges(ranges, data).or_fatal(&action)?;
                 }
                 DecodeResult::Data(metadata) => {
@@ -91,17 +146,37 @@ impl FileReader {
                 DecodeResult::Finished => return Err("it has no footer").or_fatal(&action),
             }
         };
+
+        let row_count = u32::try_from(metadata.metadata().file_metadata().num_rows())
+            .or_fatal(&format!("count the rows of {}", source.file.name))?;
         Ok(Self {
-            location: location.clone(),
-            file: Arc::clone(file),
+            source,
             metadata,
+            row_count,
         })
     }
 
-    /// Starts to read the columns of `schema`, which are some or all of the table's.
+    pub(crate) fn file(&self) -> &Arc<StoredFile> {
+        &self.source.file
+    }
+
+    /// Returns the positions of the rows that are not deleted.
+    pub(crate) fn live_rows(&self) -> RoaringBitmap {
+        let mut rows = RoaringBitmap::new();
+        rows.insert_range(0..self.row_count);
+        rows - &self.file().deleted
+    }
+
+    /// Starts to read the rows that are not deleted, in their order. `schema` has some or all of
+    /// the table's columns.
     pub(crate) fn scan(&self, schema: SchemaRef) -> Result<FileScan> {
+        self.scan_rows(schema, &self.live_rows())
+    }
+
+    /// Starts to read the rows at some of the positions in [`Self::live_rows`].
+    pub(crate) fn scan_rows(&self, schema: SchemaRef, rows: &RoaringBitmap) -> Result<FileScan> {
         let stored = self.metadata.schema().fields();
-        let action = reading(&self.file);
+        let action = reading(self.file());
         let roots = schema
             .fields()
             .iter()
@@ -122,11 +197,18 @@ impl FileReader {
         }
         let batch_rows = (BATCH_BYTES / row_bytes_max).clamp(1, BATCH_ROWS_MAX);
 
-        let decoder = ParquetPushDecoderBuilder::new_with_metadata(self.metadata.clone())
+        let mut decoder = ParquetPushDecoderBuilder::new_with_metadata(self.metadata.clone())
             .with_projection(ProjectionMask::roots(self.metadata.parquet_schema(), roots))
             .with_batch_size(batch_rows as usize);
+        if rows.len() < u64::from(self.row_count) {
+            let ranges = rows.iter().map(|row| row as usize..row as usize + 1);
+            let selection = RowSelection::from_consecutive_ranges(ranges, self.row_count as usize);
+            decoder = decoder
+                .with_row_selection(selection)
+                .with_row_selection_policy(RowSelectionPolicy::Selectors);
+        }
         Ok(FileScan {
-            reader: self.clone(),
+            source: self.source.clone(),
             schema,
             decoder: Some(decoder.build().or_fatal(&action)?.into()),
         })
@@ -136,12 +218,12 @@ impl FileReader {
 impl FileScan {
     /// Returns the next batch in the scan's schema, or `None` at the end of the file.
     pub(crate) async fn next(&mut self) -> Result<Option<RecordBatch>> {
-        let FileReader { location, file, .. } = &self.reader;
+        let file = &self.source.file;
         while let Some(mut decoder) = self.decoder.take() {
             let (step, mut decoder) = blocking(move || Ok((decoder.try_decode(), decoder))).await?;
             match step.or_fatal(&reading(file))? {
                 DecodeResult::NeedsData(ranges) => {
-                    let data = fetch(location, file, &ranges).await?;
+                    let data = self.source.fetch(&ranges).await?;
                     decoder.push_ranges(ranges, data).or_fatal(&reading(file))?;
                     self.decoder = Some(decoder);
                 }
@@ -208,7 +290,7 @@ fn position(stored: &Fields, wanted: &Field) -> Result<Option<usize>, ArrowError
 }
 
 /// Converts rows to a later schema. `constants` has the names and values of the partition columns,
-/// which a Delta table does not store in its files.
+/// which a Delta table need not store in its files.
 pub(crate) fn conform(
     batch: &RecordBatch,
     schema: &SchemaRef,
@@ -217,7 +299,8 @@ pub(crate) fn conform(
     let rows = batch.num_rows();
     let stored = StructArray::from(batch.clone());
     let columns = schema.fields().iter().map(|field| {
-        match constants.iter().find(|(name, _)| name == field.name()) {
+        let is_omitted = |name: &str| name == field.name() && stored.column_by_name(name).is_none();
+        match constants.iter().find(|(name, _)| is_omitted(name)) {
             Some((_, text)) => convert(
                 &(Arc::new(StringArray::from(vec![text.as_deref(); rows])) as _),
                 field,
@@ -242,7 +325,7 @@ fn child(parent: &StructArray, field: &Field) -> Result<ArrayRef, ArrowError> {
 }
 
 /// Converts a stored column to the type of `field`. A value that does not fit is an error.
-fn convert(array: &ArrayRef, field: &Field) -> Result<ArrayRef, ArrowError> {
+pub(crate) fn convert(array: &ArrayRef, field: &Field) -> Result<ArrayRef, ArrowError> {
     let nulls = array.nulls().cloned();
     Ok(match (array.data_type(), field.data_type()) {
         (stored, wanted) if stored == wanted => Arc::clone(array),

@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +32,7 @@ use crate::iceberg::{IcebergCommitter, RestCatalog};
 use crate::location::Location;
 use crate::plain::PlainCommitter;
 use crate::rows::{RowDecoder, RowOptions};
+use crate::workspace::Workspaces;
 use crate::writer::SinkWriter;
 
 const COMMIT_INTERVALS_MS: RangeInclusive<u64> = 100..=86_400_000;
@@ -41,6 +43,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Debug, Clone)]
 pub struct Sinks {
     secrets: Secrets,
+    workspaces: Arc<Workspaces>,
 }
 
 /// A configured client for a table, which has sent no request yet.
@@ -54,7 +57,20 @@ impl Sinks {
     /// Creates the job type. Sinks find the credentials that their settings name in `secrets`.
     #[must_use]
     pub fn new(secrets: Secrets) -> Self {
-        Self { secrets }
+        Self {
+            secrets,
+            workspaces: Workspaces::new(std::env::temp_dir()),
+        }
+    }
+
+    /// Sets the directory for the key indexes of merges, instead of the system's temporary one.
+    /// Their files have no names, and disappear with the process.
+    #[must_use]
+    pub fn with_directory(self, directory: PathBuf) -> Self {
+        Self {
+            workspaces: Workspaces::new(directory),
+            ..self
+        }
     }
 
     /// Creates the client for the table that `spec` names, with its credentials.
@@ -163,6 +179,11 @@ fn settings(job: &JobSpec) -> Result<(SinkSpec, RowOptions)> {
     if spec.order_by_timestamp && spec.mode != SinkMode::Merge {
         return Err(JobError::Invalid(
             "--order-by-timestamp needs --mode merge".to_owned(),
+        ));
+    }
+    if spec.copy_on_write && spec.mode != SinkMode::Merge {
+        return Err(JobError::Invalid(
+            "--copy-on-write needs --mode merge".to_owned(),
         ));
     }
 
@@ -294,6 +315,7 @@ impl JobType for Sinks {
                 partitioning: rows.partitioning.clone(),
                 removes_files: spec.removes_files(),
                 overwriting_job: (spec.mode == SinkMode::Overwrite).then_some(context.id),
+                deletes_rows: spec.mode == SinkMode::Merge && !spec.copy_on_write,
             },
             history: context.history.clone().unwrap_or(TopicHistory {
                 id: context.topic.id,
@@ -324,7 +346,9 @@ impl JobType for Sinks {
         let mut decoder = RowDecoder::new(rows, sample);
         decoder.warning = warning;
 
-        let mut writer = SinkWriter::new(&spec, committer, decoder)?;
+        let workspace = self.workspaces.lease(&context.owner, &spec);
+        let mut writer = SinkWriter::new(&spec, committer, decoder, workspace)?;
+        Box::pin(writer.resume_reload()).await?;
         writer.start = start;
         writer.unsealed = must_seal.then_some(opener);
         Box::pin(writer.prepare_order(&spec, &context)).await?;

@@ -3,8 +3,8 @@
 //! The job runtime calls [`SinkWriter`] with chunks of records, and commits at intervals. The
 //! [`RowDecoder`] turns records into rows. An appending sink passes them straight to the
 //! [`TableOutput`], which encodes and uploads Parquet files. A merging sink collects them in a
-//! [`Merger`] until the commit, and keeps the latest row of each key. After a commit, the sink may
-//! compact small files.
+//! [`Merger`] until the commit, and keeps the latest row of each key. Between commits, a
+//! [`Compactor`] may combine files in the background.
 //!
 //! The table stores its offsets under the topic's *history*, an ID that changes when the topic
 //! fails over to another cluster. The offsets of earlier histories are *sealed*, so that the other
@@ -16,17 +16,18 @@ use std::time::Duration;
 use arrow::datatypes::SchemaRef;
 use async_trait::async_trait;
 use tailwater_analytics_api::{SinkMode, SinkSpec};
-use tailwater_jobs::{CommitReport, JobContext, JobError, JobWriter, Warnings, WriteReport};
+use tailwater_jobs::{CommitReport, JobContext, JobWriter, Warnings, WriteReport};
 use tailwater_service::lock;
 use tailwater_source::{Fingerprints, Offsets, Record, RecordChunk, is_marker};
 
-use crate::committer::{Committer, Operation, Rollback};
-use crate::compaction;
+use crate::committer::{Committer, FileChanges, Operation, Rollback};
+use crate::compaction::Compactor;
 use crate::error::{Result, conflict, with_locked};
 use crate::failover::{TableOpener, of_partitions};
 use crate::merge::{self, DeleteHistory, Merger};
 use crate::output::TableOutput;
 use crate::rows::RowDecoder;
+use crate::workspace::Workspace;
 
 /// The number of times that the sink checks that the table has kept a commit. An Iceberg catalog
 /// can acknowledge a commit and then overwrite it with a simultaneous one, and the first check may
@@ -46,9 +47,11 @@ pub(crate) struct SinkWriter {
     /// Present if the topic has earlier histories, and there is no table yet in which to seal them.
     pub(crate) unsealed: Option<TableOpener>,
     commit_interval: Duration,
-    /// The value of [`TableOutput::added_files`] at which to look for small files, if the sink
-    /// compacts.
-    compaction_due: Option<usize>,
+    workspace: Workspace,
+    /// Present if the sink compacts.
+    compactor: Option<Compactor>,
+    /// Whether records have arrived since the last commit.
+    has_uncommitted: bool,
     /// The calls of [`JobWriter::maintain`] that will still verify the last commit.
     verifications_left: u8,
 }
@@ -58,6 +61,7 @@ impl SinkWriter {
         spec: &SinkSpec,
         committer: Box<dyn Committer>,
         decoder: RowDecoder,
+        workspace: Workspace,
     ) -> Result<Self> {
         let options = &decoder.options;
         let merges = spec.mode == SinkMode::Merge;
@@ -67,13 +71,23 @@ impl SinkWriter {
             merger: merges.then(|| Arc::new(Mutex::new(Merger::new(Arc::clone(options))))),
             decoder: Arc::new(Mutex::new(decoder)),
             commit_interval: Duration::from_millis(spec.commit_interval_ms),
-            compaction_due: (merges || spec.compact).then_some(0),
+            workspace,
+            compactor: (merges || spec.compact).then(|| Compactor::new(merges)),
+            has_uncommitted: false,
             history: None,
             unsealed: None,
             verifications_left: 0,
         };
         writer.use_table_schema()?;
         Ok(writer)
+    }
+
+    /// Continues a reload that an earlier writer has left unfinished.
+    pub(crate) async fn resume_reload(&mut self) -> Result<()> {
+        if self.merger.is_some() {
+            Box::pin(merge::resume_reload(&mut self.output)).await?;
+        }
+        self.use_table_schema()
     }
 
     /// Sets how a merge treats keys that move between partitions.
@@ -110,7 +124,7 @@ impl SinkWriter {
     }
 
     /// Gives the decoder the table's current schema, if the table exists.
-    fn use_table_schema(&self) -> Result<()> {
+    pub(crate) fn use_table_schema(&self) -> Result<()> {
         self.output
             .committer
             .schema()
@@ -187,25 +201,14 @@ impl SinkWriter {
         Ok(report)
     }
 
-    /// Looks for small files after the first commit, and then whenever enough files have been
-    /// added.
+    /// Commits a finished compaction and starts the next one. There must be no uncommitted records.
     async fn compact(&mut self) -> Result<()> {
-        if self
-            .compaction_due
-            .is_none_or(|due| self.output.added_files < due)
-        {
-            return Ok(());
-        }
-        match Box::pin(compaction::compact(&mut self.output)).await {
-            // Another writer must not keep the sink from adding records.
-            Ok(0) | Err(JobError::Conflict(_)) => {
-                self.compaction_due = Some(self.output.added_files + compaction::FAN_IN)
+        match &mut self.compactor {
+            Some(compactor) => {
+                Box::pin(compactor.advance(&mut self.output, &mut self.workspace)).await
             }
-            // One compaction is limited, so stay due: there may be more small files.
-            Ok(_) => {}
-            Err(error) => return Err(error),
+            None => Ok(()),
         }
-        Ok(())
     }
 
     /// Commits the changes that the merger has collected, and gathers its warnings in the decoder.
@@ -214,7 +217,8 @@ impl SinkWriter {
         if let Some(history) = &mut self.history {
             warnings.push(Box::pin(history.mark(merger, offsets)).await?);
         }
-        warnings.push(Box::pin(merge::commit(merger, &mut self.output, offsets)).await?);
+        let committing = merge::commit(merger, &mut self.output, &mut self.workspace, offsets);
+        warnings.push(Box::pin(committing).await?);
 
         warnings.push(lock(&self.decoder).warning.take());
         if let Some(table) = self.output.committer.schema() {
@@ -226,6 +230,34 @@ impl SinkWriter {
         warnings.push(lock(merger).check_decimals());
         lock(&self.decoder).warning = merge::join_warnings(warnings);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+impl SinkWriter {
+    /// Compacts until there is nothing left to do.
+    pub(crate) async fn compact_fully(&mut self) -> Result<()> {
+        self.compact().await?;
+        while self.workspace.compaction.is_some() {
+            self.wait_for_compaction().await;
+            self.compact().await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the running compaction, if any, is ready for its commit.
+    pub(crate) async fn wait_for_compaction(&mut self) {
+        if let Some(compaction) = &self.workspace.compaction {
+            compaction.wait().await;
+        }
+    }
+
+    pub(crate) fn merge_state(&mut self) -> (Arc<Mutex<Merger>>, &mut TableOutput) {
+        (self.merger.clone().unwrap(), &mut self.output)
+    }
+
+    pub(crate) fn replace_decoder(&mut self, decoder: RowDecoder) {
+        *lock(&self.decoder) = decoder;
     }
 }
 
@@ -279,6 +311,7 @@ impl JobWriter for SinkWriter {
     }
 
     async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<WriteReport> {
+        self.has_uncommitted = true;
         if !chunk.records.iter().any(is_marker) {
             return self.write_records(chunk).await;
         }
@@ -321,17 +354,19 @@ impl JobWriter for SinkWriter {
         } else if has_table && self.output.committer.must_overwrite() {
             self.output.flush().await?;
             let (_, files) = self.output.committer.files().await?;
-            self.output
-                .commit(Operation::Overwrite, files, offsets)
-                .await?;
+            let changes = FileChanges::removing(Operation::Overwrite, files);
+            self.output.commit(changes, offsets).await?;
         } else if has_table {
-            self.output
-                .commit(Operation::Append, Vec::new(), offsets)
-                .await?;
+            let changes = FileChanges::new(Operation::Append);
+            self.output.commit(changes, offsets).await?;
         }
+        self.has_uncommitted = false;
 
         if has_table {
             self.verifications_left = VERIFICATIONS;
+            if let Some(compactor) = &mut self.compactor {
+                compactor.note_commit(self.output.last_added.len());
+            }
             self.compact().await?;
         }
         self.use_table_schema()?;
@@ -352,6 +387,9 @@ impl JobWriter for SinkWriter {
         if self.verifications_left > 0 {
             self.verifications_left -= 1;
             self.output.committer.verify().await?;
+        }
+        if !self.has_uncommitted {
+            self.compact().await?;
         }
         Ok(())
     }

@@ -136,7 +136,7 @@ pub async fn serve(
         secrets: secrets.clone(),
         captures: Arc::new(Captures::new(secrets.clone(), config.registry.is_some())),
         transforms: Arc::new(Transforms::new(config.worker.service)),
-        sinks: Arc::new(Sinks::new(secrets.clone())),
+        sinks: Arc::new(Sinks::new(secrets.clone()).with_directory(config.directory.clone())),
     });
     let connectors = tailwater_connect::router(jobs.clone(), config.connect);
 

@@ -98,6 +98,7 @@ const LAKE: &[Property] = &[
     optional("exclude", "sink.exclude", List, "The fields to leave out."),
     optional("decode.keys", "sink.decode_keys", Boolean, "Whether _key is text instead of bytes.").or("false"),
     optional("order.by.timestamp", "sink.order_by_timestamp", Boolean, "Whether a merge lets keys move between partitions.").or("false"),
+    optional("copy.on.write", "sink.copy_on_write", Boolean, "Whether a merge rewrites files instead of marking rows as deleted.").or("false"),
     optional("compact", "sink.compact", Boolean, "Whether to combine small files."),
     optional("compression", "sink.compression", OneOf(&["zstd", "snappy", "gzip", "lz4", "none"]), "The codec.").or("zstd"),
     optional("storage.credentials", "sink.storage_secret", Secret, "The bucket's settings, instead of the service's environment."),

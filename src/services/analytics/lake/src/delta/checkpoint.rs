@@ -18,7 +18,8 @@ use parquet::arrow::{ArrowWriter, ProjectionMask};
 use parquet::basic::Compression;
 use serde_json::{Value, json};
 
-use super::log::{LogSegment, actions, commit_name, file_name};
+use super::file_actions::{file_name, vector};
+use super::log::{LogSegment, actions, commit_name};
 use crate::error::{OrFatal, Result, blocking};
 use crate::files::new_writer;
 use crate::location::{Location, READ_BYTES_MAX};
@@ -51,6 +52,16 @@ static SCHEMA: LazyLock<SchemaRef> = LazyLock::new(|| {
         long("size"),
         boolean("dataChange"),
         map("tags"),
+        group(
+            "deletionVector",
+            &[
+                text("storageType"),
+                text("pathOrInlineDv"),
+                int("offset"),
+                int("sizeInBytes"),
+                long("cardinality"),
+            ],
+        ),
     ];
     let format = group("format", &[text("provider"), map("options")]);
     Arc::new(Schema::new(vec![
@@ -186,7 +197,8 @@ pub(crate) async fn write(
 /// A replay from the newest action to the oldest, which needs no set of all files in the table.
 struct CheckpointWriter {
     parquet: ArrowWriter<Vec<u8>>,
-    /// The keys of the actions since the previous checkpoint. They replace older actions.
+    /// The keys of the actions since the previous checkpoint, which replace older actions, and the
+    /// [`protected_files`] of those actions.
     seen: BTreeSet<String>,
     seen_bytes: usize,
     tombstones_from_ms: i64,
@@ -199,12 +211,26 @@ impl CheckpointWriter {
         let mut kept = Vec::new();
         for action in actions(lines) {
             let action = action?;
-            let Some(key) = key(&action).filter(|key| !self.seen.contains(key)) else {
+            let Some(key) = key(&action)?.filter(|key| !self.seen.contains(key)) else {
                 continue;
             };
+
+            // A tombstone only keeps `VACUUM` from deleting files too early. Each commit with
+            // deletion vectors has one for each changed file, so keep only those that protect a
+            // file which no newer action does.
+            let protected = protected_files(&action);
+            let is_redundant = action["remove"].is_object()
+                && protected.iter().all(|file| self.seen.contains(file));
             if is_commit {
-                self.seen_bytes += key.len();
-                self.seen.insert(key);
+                for entry in protected.into_iter().chain([key]) {
+                    let size = entry.len();
+                    if self.seen.insert(entry) {
+                        self.seen_bytes += size;
+                    }
+                }
+            }
+            if is_redundant {
+                continue;
             }
 
             // Drop expired `remove` actions, which Delta Lake calls tombstones.
@@ -242,15 +268,30 @@ impl CheckpointWriter {
 }
 
 /// Returns what an action is about, or `None` if it does not belong in a checkpoint.
-fn key(action: &Value) -> Option<String> {
-    let kind = SCHEMA
-        .fields()
-        .iter()
-        .map(|field| field.name())
-        .find(|kind| action[kind].is_object())?;
-    Some(match kind.as_str() {
-        "add" | "remove" => format!("file {}", file_name(&action[kind])?),
-        "txn" => format!("txn {}", action[kind]["appId"]),
-        _ => kind.clone(),
+fn key(action: &Value) -> Result<Option<String>> {
+    let mut kinds = SCHEMA.fields().iter().map(|field| field.name());
+    let Some(kind) = kinds.find(|kind| action[kind].is_object()) else {
+        return Ok(None);
+    };
+    let body = &action[kind];
+    Ok(match kind.as_str() {
+        "add" | "remove" => {
+            let vector_id = vector(body)?.map(|vector| vector.id()).unwrap_or_default();
+            file_name(body).map(|name| format!("file {name:?} {vector_id}"))
+        }
+        "txn" => Some(format!("txn {}", body["appId"])),
+        _ => Some(kind.clone()),
     })
+}
+
+/// Returns a text for each stored file that an `add` or `remove` action refers to: the data file,
+/// and the file with its deletion vector.
+fn protected_files(action: &Value) -> Vec<String> {
+    let mut files = Vec::new();
+    for body in [&action["add"], &action["remove"]] {
+        files.extend(file_name(body).map(|name| format!("data {name}")));
+        let vector_path = body["deletionVector"]["pathOrInlineDv"].as_str();
+        files.extend(vector_path.map(|path| format!("vectors {path}")));
+    }
+    files
 }

@@ -13,17 +13,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use percent_encoding::percent_decode_str;
 use serde_json::Value;
 use tailwater_jobs::JobError;
 use tailwater_source::Offsets;
-use tailwater_table::KEY;
 
 use super::checkpoint;
+use super::deletion_vectors::Descriptor;
+use super::file_actions::{self, LoggedFile, LoggedFiles, file_name};
 use super::sink_state::{SinkState, is_restore};
-use crate::committer::{Rollback, STORED_FILES_MAX, StoredFile, TableOptions};
+use crate::committer::{Rollback, STORED_FILES_MAX, TableOptions};
 use crate::error::{OrFatal, Result, blocking, conflict};
-use crate::files::Bounds;
 use crate::location::Location;
 
 /// The number of checkpoint files that a listing considers.
@@ -157,50 +156,6 @@ pub(crate) async fn clean_up(location: &Location, before_ms: i64) -> Result<()> 
     Ok(())
 }
 
-/// Returns the unescaped path of an `add` or `remove` action. Writers differ in which characters
-/// they encode.
-pub(super) fn file_name(action: &Value) -> Option<String> {
-    Some(
-        percent_decode_str(action["path"].as_str()?)
-            .decode_utf8_lossy()
-            .into_owned(),
-    )
-}
-
-/// Parses an `add` action. Returns `None` if it has no path or no size.
-fn stored_file(add: &Value) -> Option<StoredFile> {
-    let text = |value: &Value| value.as_str().map(str::to_owned);
-    let stats: Value = add["stats"]
-        .as_str()
-        .and_then(|json| json.parse().ok())
-        .unwrap_or_default();
-
-    // An empty partition value means null.
-    let values = add["partitionValues"].as_object().into_iter().flatten();
-    let mut constants = Vec::from_iter(
-        values.map(|(name, value)| (name.clone(), text(value).filter(|text| !text.is_empty()))),
-    );
-    constants.sort();
-
-    let has_all_keys = stats["nullCount"][KEY] == 0;
-    let key_bounds = match (
-        text(&stats["minValues"][KEY]),
-        text(&stats["maxValues"][KEY]),
-    ) {
-        (Some(lower), Some(upper)) if has_all_keys => Some(Bounds { lower, upper }),
-        _ => None,
-    };
-    Some(StoredFile {
-        name: file_name(add)?,
-        reference: add["path"].as_str()?.into(),
-        size_bytes: add["size"].as_u64()?,
-        rows: stats["numRecords"].as_u64().unwrap_or(0),
-        partition: format!("{constants:?}"),
-        constants,
-        key_bounds,
-    })
-}
-
 /// The table state that a writer needs.
 #[derive(Clone, Default)]
 pub(super) struct LogState {
@@ -218,7 +173,7 @@ pub(super) struct LogState {
     /// replaced the table's rows. It is `None` once the log has that action, and in other modes.
     pub missing_marker: Option<String>,
     /// The data files by name, unless the sink only appends or they are too many.
-    pub files: Option<Arc<BTreeMap<String, Arc<StoredFile>>>>,
+    pub files: Option<Arc<LoggedFiles>>,
 }
 
 impl LogState {
@@ -351,16 +306,20 @@ impl LogState {
             } else if let Some(files) = &mut self.files
                 && action["add"].is_object()
             {
-                let file = stored_file(&action["add"])
-                    .ok_or("a file has no path or size")
-                    .or_fatal("read the Delta log")?;
-                Arc::make_mut(files).insert(file.name.clone(), Arc::new(file));
+                let file = LoggedFile::parse(&action["add"])?;
+                Arc::make_mut(files).insert(file.stored.name.clone(), Arc::new(file));
                 // Stop tracking the files once there are too many.
                 self.files.take_if(|files| files.len() > STORED_FILES_MAX);
             } else if let Some(files) = &mut self.files
                 && let Some(name) = file_name(&action["remove"])
             {
-                Arc::make_mut(files).remove(&name);
+                // The file stays if it has been added again with another deletion vector.
+                let removed = file_actions::vector(&action["remove"])?.map(|vector| vector.id());
+                if let Some(file) = files.get(&name)
+                    && file.vector.as_ref().map(Descriptor::id) == removed
+                {
+                    Arc::make_mut(files).remove(&name);
+                }
             } else {
                 self.apply_txn(&action)?;
             }
@@ -397,27 +356,6 @@ impl LogState {
                 "the table sets {PROPERTY}, which lets the sink's offsets expire and its rows \
                  repeat; unset it, or use a new table if the sink has not committed for that long"
             )))
-        }
-    }
-
-    /// Rejects a table whose writers must do more than add and remove files.
-    pub(super) fn check_protocol(&self) -> Result<()> {
-        let mut features = self.protocol["writerFeatures"]
-            .as_array()
-            .into_iter()
-            .flatten();
-        match self.protocol["minWriterVersion"].as_i64() {
-            Some(1 | 2) => Ok(()),
-            // From version 7 on, a table lists the features that it uses.
-            Some(7)
-                if features.all(|feature| feature == "appendOnly" || feature == "invariants") =>
-            {
-                Ok(())
-            }
-            _ => Err(JobError::Fatal(format!(
-                "sinks support Delta writer version 2, but the table needs {}",
-                self.protocol
-            ))),
         }
     }
 }

@@ -1,5 +1,5 @@
 //! Commits a sink's files to a Delta Lake table
-//! (<https://github.com/delta-io/delta/blob/master/PROTOCOL.md>), at writer version 2.
+//! (<https://github.com/delta-io/delta/blob/master/PROTOCOL.md>).
 //!
 //! A commit is a create-only put of the next numbered file in `_delta_log`, so only one of two
 //! writers succeeds. The file is a list of JSON *actions*. `add` and `remove` actions name data
@@ -10,7 +10,11 @@
 //! rows.
 
 pub(crate) mod checkpoint;
+mod deletion_vectors;
+mod file_actions;
+mod listing;
 pub(crate) mod log;
+mod protocol;
 pub(crate) mod schema;
 mod sink_state;
 
@@ -20,22 +24,22 @@ use arrow::datatypes::{DataType, Field, Schema, SchemaRef};
 use async_trait::async_trait;
 use bytes::Bytes;
 use iceberg::spec::Transform;
-use jiff::Timestamp;
-use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde_json::{Value, json};
 use tailwater_client::now_ms;
 use tailwater_source::{Fingerprints, Offsets};
 use uuid::Uuid;
 
+use self::file_actions::FileActions;
+use self::listing::FileListing;
 use self::log::{LogState, commit_name};
 use crate::committer::{
-    COMMIT_ATTEMPTS_MAX, Committer, FileChanges, KEY_STATE_PROPERTY, Operation, Rollback,
-    StoredFile, TableOptions, too_many_files,
+    COMMIT_ATTEMPTS_MAX, Committer, FileChanges, FileStore, KEY_STATE_PROPERTY, Operation,
+    Rollback, StoredFile, TableOptions, too_many_files,
 };
 use crate::error::{OrFatal, Result, blocking, conflict};
-use crate::files::{Bound, DataFile};
+use crate::files::DataFile;
 use crate::location::Location;
-use crate::partitioning::{PartitionField, PartitionValue};
+use crate::partitioning::PartitionField;
 
 /// The number of commits between checkpoints, unless the table sets `delta.checkpointInterval`.
 const CHECKPOINT_INTERVAL: u64 = 50;
@@ -43,11 +47,8 @@ const DAY_MS: i64 = 86_400_000;
 /// Delta Lake's default retention periods.
 const TOMBSTONE_RETENTION_MS: i64 = 7 * DAY_MS;
 const LOG_RETENTION_MS: i64 = 30 * DAY_MS;
-/// The microseconds to add to a timestamp before it is cut to milliseconds.
-const ROUND_DOWN_US: i64 = 0;
-const ROUND_UP_US: i64 = 999;
-/// The ASCII characters of a sink's file names that must be encoded in a URI.
-const URI_ESCAPES: &AsciiSet = &CONTROLS.add(b'%');
+/// The table property that allows writers to add deletion vectors.
+const ENABLE_VECTORS: &str = "delta.enableDeletionVectors";
 
 /// The committer of a Delta Lake table.
 pub(crate) struct DeltaCommitter {
@@ -60,10 +61,27 @@ pub(crate) struct DeltaCommitter {
     schema: Option<SchemaRef>,
     /// The `metaData` action for the next commit.
     new_metadata: Option<Value>,
+    listing: FileListing,
+    /// Whether only sinks read the table, whose columns may then have any type.
+    is_private: bool,
 }
 
 impl DeltaCommitter {
     pub(crate) async fn open(location: Location, options: TableOptions) -> Result<Self> {
+        Self::load(location, options, false).await
+    }
+
+    /// Opens a table that only sinks read, such as the staging table of a reload.
+    pub(crate) async fn open_private(location: Location, options: TableOptions) -> Result<Self> {
+        Self::load(location, options, true).await
+    }
+
+    /// Lets the next schema be any other, as for a new table. Its commit must remove all files.
+    pub(crate) fn forget_schema(&mut self) {
+        self.schema = None;
+    }
+
+    async fn load(location: Location, options: TableOptions, is_private: bool) -> Result<Self> {
         location.check_conditional_writes().await?;
         let state = LogState::load(&location, &options).await?;
         let mut this = Self {
@@ -74,11 +92,13 @@ impl DeltaCommitter {
             state,
             schema: None,
             new_metadata: None,
+            listing: FileListing::default(),
+            is_private,
         };
 
         // Check that the sink can write to an existing table, and hide its derived columns.
         if this.state.next_version > 0 {
-            this.state.check_protocol()?;
+            protocol::check(&this.state.protocol)?;
             this.state.check_offset_retention()?;
             let names: Vec<String> =
                 serde_json::from_value(this.state.metadata["partitionColumns"].clone())
@@ -94,11 +114,48 @@ impl DeltaCommitter {
     }
 
     fn stored_schema(&self) -> Result<Schema> {
-        schema::parse(
-            self.state.metadata["schemaString"]
-                .as_str()
-                .unwrap_or_default(),
-        )
+        let text = self.state.metadata["schemaString"].as_str();
+        if self.is_private {
+            schema::parse_private(text.unwrap_or_default())
+        } else {
+            schema::parse(text.unwrap_or_default())
+        }
+    }
+
+    /// Returns whether a table property is `true`.
+    fn is_enabled(&self, property: &str) -> bool {
+        let setting = self.state.metadata["configuration"][property].as_str();
+        setting.is_some_and(|text| text.eq_ignore_ascii_case("true"))
+    }
+
+    /// Returns the features that the table must have after the next commit.
+    fn required_features(&self) -> Vec<&'static str> {
+        let mut features = Vec::new();
+        if self.deletes_rows() {
+            features.push(protocol::DELETION_VECTORS);
+        }
+        if self
+            .schema
+            .as_deref()
+            .is_some_and(schema::has_local_timestamps)
+        {
+            features.push(protocol::TIMESTAMP_NTZ);
+        }
+        features
+    }
+
+    /// Notes the rows of the vectors that the last commit has written, so that they are not read
+    /// back.
+    fn remember_vectors(&mut self, changes: &FileChanges) {
+        let Some(files) = &self.state.files else {
+            return;
+        };
+        for deletes in &changes.deletes {
+            if let Some(file) = files.get(&deletes.file.name) {
+                let rows = &deletes.file.deleted | &deletes.rows;
+                self.listing.remember(file, &rows);
+            }
+        }
     }
 
     /// Returns the column of each derived partition field with its position in the table, ordered
@@ -167,8 +224,9 @@ impl DeltaCommitter {
             "engineInfo": "Tailwater",
         }})];
 
-        if self.state.next_version == 0 {
-            actions.push(json!({"protocol": {"minReaderVersion": 1, "minWriterVersion": 2}}));
+        if let Some(upgraded) = protocol::upgraded(&self.state.protocol, &self.required_features())
+        {
+            actions.push(json!({"protocol": upgraded}));
         }
         if let Some(metadata) = self.new_metadata.take() {
             actions.push(json!({"metaData": metadata}));
@@ -252,7 +310,14 @@ impl Committer for DeltaCommitter {
             }),
             stored => stored.clone(),
         };
-        metadata["schemaString"] = schema::format(&fields.into())?.into();
+        if self.state.next_version == 0 && self.options.deletes_rows {
+            metadata["configuration"][ENABLE_VECTORS] = "true".into();
+        }
+        metadata["schemaString"] = if self.is_private {
+            schema::format_private(&Schema::new(fields))?.into()
+        } else {
+            schema::format(&fields.into())?.into()
+        };
         self.schema = Some(schema);
         self.new_metadata = Some(metadata);
         Ok(())
@@ -293,38 +358,47 @@ impl Committer for DeltaCommitter {
         self.state.missing_marker.is_some()
     }
 
+    /// An existing table gets deletion vectors only if it enables them, because they lock out the
+    /// readers that lack them.
+    fn deletes_rows(&self) -> bool {
+        let is_allowed = self.is_enabled(ENABLE_VECTORS)
+            && protocol::has_feature(&self.state.protocol, protocol::DELETION_VECTORS);
+        self.options.deletes_rows && (is_allowed || self.state.next_version == 0)
+    }
+
+    fn store(&self) -> Option<FileStore> {
+        Some(FileStore {
+            location: self.location.clone(),
+            options: self.options.clone(),
+            naming: TableOptions::hive_name,
+        })
+    }
+
     async fn files(&mut self) -> Result<(Location, Vec<Arc<StoredFile>>)> {
         self.state = self.latest().await?;
         let files = self.state.files.as_ref().ok_or_else(too_many_files)?;
-        Ok((self.location.clone(), files.values().cloned().collect()))
+        let stored = self.listing.list(&self.location, files).await?;
+        Ok((self.location.clone(), stored))
     }
 
     async fn commit(&mut self, changes: FileChanges, offsets: &Offsets) -> Result<()> {
-        let FileChanges {
-            operation,
-            added,
-            removed,
-        } = changes;
-        let changes_data = operation != Operation::Compact;
-        let append_only = self.state.metadata["configuration"]["delta.appendOnly"].as_str();
-        if changes_data
-            && !removed.is_empty()
-            && append_only.is_some_and(|setting| setting.eq_ignore_ascii_case("true"))
-        {
+        let operation = changes.operation;
+        let removes_rows = !changes.removed.is_empty() || !changes.deletes.is_empty();
+        if removes_rows && operation != Operation::Compact && self.is_enabled("delta.appendOnly") {
             return Err("the table sets delta.appendOnly").or_fatal("change or delete rows");
         }
 
-        // Serialize the actions that are the same in every attempt.
+        // Serialize the actions that are the same in every attempt, and store the new vectors.
         let leading = self.leading_actions(operation, offsets);
         let options = self.options.clone();
-        let removals = removed
-            .into_iter()
-            .map(move |file| remove_action(&file, changes_data));
-        let additions = added
-            .into_iter()
-            .map(move |file| add_action(&options, &file, changes_data));
-        let actions = leading.into_iter().chain(removals).chain(additions);
-        let lines = blocking(|| Ok(to_lines(actions))).await?;
+        let files = self.state.files.clone().unwrap_or_default();
+        let serializing = blocking(move || {
+            let new = FileActions::new(&changes, &files, &options)?;
+            let lines = to_lines(leading.into_iter().chain(new.actions));
+            Ok((lines, new.vector_file, changes))
+        });
+        let (lines, vector_file, changes) = serializing.await?;
+        vector_file.upload(&self.location).await?;
 
         // Create the log's next file, and retry if another writer took that version. Only an append
         // may follow other writers' commits: any other operation depends on the files that it has
@@ -347,6 +421,7 @@ impl Committer for DeltaCommitter {
             {
                 self.found_rollback = self.found_rollback.max(latest.rollback());
                 self.state = latest.with_commit(bytes).await?;
+                self.remember_vectors(&changes);
                 if let Err(error) = self.maintain_log().await {
                     tracing::warn!(
                         source = self.options.source,
@@ -367,68 +442,4 @@ fn to_lines(actions: impl Iterator<Item = Value>) -> String {
 
 fn txn_action(app_id: &str, version: i64) -> Value {
     json!({"txn": {"appId": app_id, "version": version, "lastUpdated": now_ms()}})
-}
-
-fn remove_action(file: &StoredFile, changes_data: bool) -> Value {
-    json!({"remove": {
-        "path": *file.reference,
-        "deletionTimestamp": now_ms(),
-        "dataChange": changes_data,
-        "extendedFileMetadata": true,
-        "partitionValues": Value::from_iter(file.constants.clone()),
-        "size": file.size_bytes,
-    }})
-}
-
-/// Returns the `add` action of a new file, with the statistics that let readers skip it.
-fn add_action(options: &TableOptions, file: &DataFile, changes_data: bool) -> Value {
-    let mut stats =
-        json!({"numRecords": file.rows, "minValues": {}, "maxValues": {}, "nullCount": {}});
-    for column in &file.columns {
-        let name = column.field.name();
-        let data_type = column.field.data_type();
-        stats["nullCount"][name] = column.nulls.into();
-        if let Some(bounds) = &column.bounds
-            && let Some(min) = bound(data_type, &bounds.lower, ROUND_DOWN_US)
-            && let Some(max) = bound(data_type, &bounds.upper, ROUND_UP_US)
-        {
-            stats["minValues"][name] = min;
-            stats["maxValues"][name] = max;
-        }
-    }
-
-    let partition: Value = options
-        .partition_names()
-        .into_iter()
-        .zip(file.partition.iter().map(PartitionValue::text))
-        .collect();
-    json!({"add": {
-        "path": utf8_percent_encode(&options.hive_name(file), URI_ESCAPES).to_string(),
-        "partitionValues": partition,
-        "size": file.size_bytes,
-        "modificationTime": now_ms(),
-        "dataChange": changes_data,
-        "stats": stats.to_string(),
-    }})
-}
-
-/// Formats a bound. Timestamps are in milliseconds, rounded down after adding `rounding_us`.
-fn bound(data_type: &DataType, bound: &Bound, rounding_us: i64) -> Option<Value> {
-    // Times before the year 1 get no bound.
-    let time = |ms| {
-        Some(format!("{:.3}", Timestamp::from_millisecond(ms).ok()?))
-            .filter(|text| text.as_str() > "0001")
-    };
-    Some(match (data_type, bound) {
-        (DataType::Date32, Bound::Int(days)) => {
-            time(i64::from(*days) * DAY_MS)?.split('T').next().into()
-        }
-        (DataType::Timestamp(..), Bound::Long(micros)) => {
-            time(micros.checked_add(rounding_us)?.div_euclid(1000))?.into()
-        }
-        (_, Bound::Int(value)) => json!(value),
-        (_, Bound::Long(value)) => json!(value),
-        (_, Bound::Double(value)) => json!(value),
-        (_, Bound::Text(value)) => json!(value),
-    })
 }

@@ -5,6 +5,8 @@
 //! changes its columns.
 
 use arrow::datatypes::{DataType, Field, Fields, Schema, TimeUnit};
+use arrow::ipc::reader::StreamReader;
+use arrow::ipc::writer::StreamWriter;
 use serde_json::{Value, json};
 use tailwater_jobs::JobError;
 
@@ -40,6 +42,27 @@ pub(crate) fn format(fields: &Fields) -> Result<String> {
         .ok_or("a column has an unsupported type")
         .or_fatal("store the schema")?
         .to_string())
+}
+
+/// Returns whether a column has timestamps without a time zone, at any depth.
+pub(super) fn has_local_timestamps(schema: &Schema) -> bool {
+    let is_local = |field: &&Field| matches!(field.data_type(), DataType::Timestamp(_, None));
+    schema.flattened_fields().iter().any(is_local)
+}
+
+/// Formats the schema of a private table, which may have types that Delta Lake lacks. The result is
+/// a JSON array with the bytes of an Arrow stream.
+pub(super) fn format_private(schema: &Schema) -> Result<String> {
+    let bytes = StreamWriter::try_new(Vec::new(), schema).and_then(StreamWriter::into_inner);
+    Ok(json!(bytes.or_fatal("store the schema")?).to_string())
+}
+
+/// Reverses [`format_private`].
+pub(super) fn parse_private(text: &str) -> Result<Schema> {
+    const READING: &str = "read the staging table's schema";
+    let bytes: Vec<u8> = serde_json::from_str(text).or_fatal(READING)?;
+    let stream = StreamReader::try_new(bytes.as_slice(), None).or_fatal(READING)?;
+    Ok(Schema::clone(&stream.schema()))
 }
 
 fn format_type(data_type: &DataType) -> Option<Value> {

@@ -1,21 +1,18 @@
-//! Reads an Iceberg table's manifests for a sink. [`live_files`] lists the data files before a
-//! merge or a compaction, and [`delete_expired`] deletes the files of expired snapshots after a
-//! commit.
+//! Reads an Iceberg table's manifests for a sink, and deletes the files of expired snapshots after
+//! a commit.
 //!
 //! A snapshot has a *manifest list*, which names *manifests*. Each manifest has entries for data
-//! files, which mark a file as added, existing or deleted.
+//! files or for delete files, which mark a file as added, existing or deleted.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use iceberg::spec::{
-    DataFile, DataFileFormat, Datum, FormatVersion, Manifest, ManifestContentType, ManifestFile,
-    ManifestList, ManifestStatus, PrimitiveLiteral, Snapshot, SnapshotRef, TableMetadata,
+    FormatVersion, Manifest, ManifestFile, ManifestList, ManifestStatus, Snapshot, SnapshotRef,
+    TableMetadata,
 };
 
-use crate::committer::{STORED_FILES_MAX, StoredFile, too_many_files};
+use super::snapshot::{is_data_name, is_manifest_name, is_own};
 use crate::error::{OrFatal, Result, blocking};
-use crate::files::Bounds;
 use crate::location::Location;
 
 pub(super) async fn read_list(
@@ -43,78 +40,6 @@ pub(super) fn has_live_files(manifest: &ManifestFile) -> bool {
     manifest.has_added_files() || manifest.has_existing_files()
 }
 
-/// Lists the data files of the current snapshot. Fails if the table has delete files, because
-/// rewriting a data file without applying them would restore deleted rows.
-pub(super) async fn live_files(
-    location: &Location,
-    table: &TableMetadata,
-) -> Result<Vec<Arc<StoredFile>>> {
-    let Some(snapshot) = table.current_snapshot() else {
-        return Ok(Vec::new());
-    };
-    let key_id = table
-        .current_schema()
-        .field_id_by_name(tailwater_table::KEY);
-    let mut manifests = read_list(location, snapshot).await?;
-    manifests.retain(has_live_files);
-
-    let mut files = Vec::new();
-    for manifest in manifests {
-        let listed_in: Arc<str> = manifest.manifest_path.as_str().into();
-        for entry in read(location, &manifest)
-            .await?
-            .entries()
-            .iter()
-            .filter(|entry| entry.is_alive())
-        {
-            let file = &entry.data_file;
-            if manifest.content != ManifestContentType::Data
-                || file.file_format() != DataFileFormat::Parquet
-            {
-                return Err(format!(
-                    "{} is a delete file or not Parquet; rewrite the table with the engine that \
-                     wrote it, and use copy-on-write there",
-                    file.file_path()
-                ))
-                .or_fatal("replace the table's files");
-            }
-
-            files.push(Arc::new(StoredFile {
-                name: location.name_of(file.file_path())?.to_owned(),
-                reference: Arc::clone(&listed_in),
-                size_bytes: file.file_size_in_bytes(),
-                rows: file.record_count(),
-                partition: format!(
-                    "{} {:?}",
-                    manifest.partition_spec_id,
-                    file.partition().fields()
-                ),
-                constants: Vec::new(),
-                key_bounds: key_id.and_then(|id| key_bounds(file, id)),
-            }));
-        }
-
-        if files.len() > STORED_FILES_MAX {
-            return Err(too_many_files());
-        }
-    }
-    Ok(files)
-}
-
-/// Returns a file's bounds of the key column `id`, unless that has nulls.
-fn key_bounds(file: &DataFile, id: i32) -> Option<Bounds<String>> {
-    let text = |bound: &Datum| match bound.literal() {
-        PrimitiveLiteral::String(text) => Some(text.clone()),
-        _ => None,
-    };
-    if file.null_value_counts().get(&id) != Some(&0) {
-        return None;
-    }
-    let lower = text(file.lower_bounds().get(&id)?)?;
-    let upper = text(file.upper_bounds().get(&id)?)?;
-    Some(Bounds { lower, upper })
-}
-
 /// Returns a sequence number that decides which of the files removed by the snapshot `removal` can
 /// be deleted. A file with a higher sequence number is in no remaining snapshot.
 ///
@@ -132,7 +57,8 @@ fn shared_until(table: &TableMetadata, removal: &Snapshot, expired: &[SnapshotRe
         .iter()
         .map(|snapshot| snapshot.snapshot_id())
         .collect();
-    for ancestor in ancestors.take_while(|snapshot| super::snapshot::is_own(snapshot)) {
+    for ancestor in ancestors.take_while(|snapshot| is_own(snapshot)) {
+        known.insert(ancestor.snapshot_id());
         if ancestor.snapshot_id() == removal.snapshot_id() {
             let others = table
                 .snapshots()
@@ -142,60 +68,88 @@ fn shared_until(table: &TableMetadata, removal: &Snapshot, expired: &[SnapshotRe
                 .max()
                 .unwrap_or(0);
         }
-        known.insert(ancestor.snapshot_id());
     }
 
     // `removal` was not reached, so any of its files may still be in use.
     i64::MAX
 }
 
-/// Deletes the manifest lists of expired snapshots, and the data files that they removed and no
-/// other snapshot has. `table` is the version from before they expired. The names come from the
-/// catalog and are not trusted, so a file is deleted only if a sink could have given it its name.
+/// Deletes what only expired snapshots have needed: their manifest lists, the files that they
+/// removed, and the manifests that their successors replaced. `table` is the version from before
+/// they expired. The names come from the catalog and are not trusted, so a file is deleted only if
+/// a sink could have given it its name.
 pub(super) async fn delete_expired(
     location: &Location,
     table: &TableMetadata,
     expired: &[SnapshotRef],
 ) -> Result<()> {
     for snapshot in expired {
-        if snapshot
-            .summary()
-            .additional_properties
-            .contains_key("deleted-data-files")
-        {
-            delete_removed_files(location, snapshot, shared_until(table, snapshot, expired))
-                .await?;
+        let list = read_list(location, snapshot).await?;
+        let shared = shared_until(table, snapshot, expired);
+        let mut names = removed_files(location, snapshot, &list, shared).await?;
+
+        let id = snapshot.snapshot_id();
+        let mut children = table.snapshots();
+        if let Some(child) = children.find(|child| child.parent_snapshot_id() == Some(id)) {
+            let shared = shared_until(table, child, expired);
+            names.extend(replaced_manifests(location, &list, child, shared).await?);
         }
 
-        let name = location.name_of(snapshot.manifest_list())?;
-        if name.starts_with(&format!("metadata/snap-{}-", snapshot.snapshot_id())) {
-            location.delete(name).await?;
+        let list_name = location.name_of(snapshot.manifest_list())?;
+        if list_name.starts_with(&format!("metadata/snap-{id}-")) {
+            names.push(list_name.to_owned());
         }
+        location.delete_all(names).await?;
     }
     Ok(())
 }
 
-/// Deletes the data files that `snapshot` removed, if their sequence number is above
-/// `shared_until`.
-async fn delete_removed_files(
+/// Returns the names of the data files and delete files that `snapshot` removed, if their sequence
+/// number is above `shared_until`. `list` has the snapshot's manifests.
+async fn removed_files(
     location: &Location,
     snapshot: &Snapshot,
+    list: &[ManifestFile],
     shared_until: i64,
-) -> Result<()> {
-    let mut manifests = read_list(location, snapshot).await?;
-    manifests.retain(|manifest| {
-        manifest.added_snapshot_id == snapshot.snapshot_id() && manifest.has_deleted_files()
-    });
-    for manifest in manifests {
-        for entry in read(location, &manifest).await?.entries() {
+) -> Result<Vec<String>> {
+    let mut names = Vec::new();
+    for manifest in list {
+        if manifest.added_snapshot_id != snapshot.snapshot_id() || !manifest.has_deleted_files() {
+            continue;
+        }
+        for entry in read(location, manifest).await?.entries() {
             let name = location.name_of(entry.file_path())?;
             if entry.status == ManifestStatus::Deleted
                 && entry.file_sequence_number > Some(shared_until)
-                && super::snapshot::is_data_name(name)
+                && is_data_name(name)
             {
-                location.delete(name).await?;
+                names.push(name.to_owned());
             }
         }
     }
-    Ok(())
+    Ok(names)
+}
+
+/// Returns the names of the manifests in a snapshot's `list` that its `child` lacks, if their
+/// sequence number is above `shared_until`.
+async fn replaced_manifests(
+    location: &Location,
+    list: &[ManifestFile],
+    child: &Snapshot,
+    shared_until: i64,
+) -> Result<Vec<String>> {
+    let child_list = read_list(location, child).await?;
+    let kept: BTreeSet<_> = child_list.iter().map(|kept| &kept.manifest_path).collect();
+
+    let mut names = Vec::new();
+    for manifest in list {
+        let name = location.name_of(&manifest.manifest_path)?;
+        if !kept.contains(&manifest.manifest_path)
+            && manifest.sequence_number > shared_until
+            && is_manifest_name(name)
+        {
+            names.push(name.to_owned());
+        }
+    }
+    Ok(names)
 }

@@ -8,7 +8,9 @@
 
 mod aws;
 mod catalog;
+mod listing;
 mod manifests;
+mod position_deletes;
 mod snapshot;
 
 use std::collections::HashMap;
@@ -30,10 +32,11 @@ use serde::de::DeserializeOwned;
 use tailwater_source::{Fingerprints, Offsets};
 
 pub(crate) use self::catalog::RestCatalog;
+use self::listing::FileListing;
 use self::snapshot::SnapshotWriter;
 use crate::committer::{
-    COMMIT_ATTEMPTS_MAX, Committer, FileChanges, KEY_STATE_PROPERTY, Operation, Rollback,
-    StoredFile, TableOptions,
+    COMMIT_ATTEMPTS_MAX, Committer, FileChanges, FileStore, KEY_STATE_PROPERTY, Operation,
+    Rollback, StoredFile, TableOptions,
 };
 use crate::error::{OrFatal, Result, blocking, conflict};
 use crate::files::DataFile;
@@ -54,7 +57,7 @@ pub(crate) struct IcebergCommitter {
     /// The value of [`KEY_STATE_PROPERTY`] that commits store.
     key_state: Option<String>,
     /// The snapshot that [`Committer::files`] has listed last.
-    listed_snapshot_id: Option<i64>,
+    listing: Arc<FileListing>,
 }
 
 /// The state of a table that exists.
@@ -76,7 +79,7 @@ impl IcebergCommitter {
         catalog.connect().await?;
         let mut this = Self {
             must_overwrite: options.overwriting_job.is_some(),
-            listed_snapshot_id: None,
+            listing: Arc::default(),
             key_state: None,
             found_rollback: false,
             catalog,
@@ -242,7 +245,7 @@ impl IcebergCommitter {
         // Only an append may follow other writers' commits. Any other operation depends on the
         // files that it has listed.
         if changes.operation != Operation::Append
-            && latest.current_snapshot_id() != self.listed_snapshot_id
+            && latest.current_snapshot_id() != self.listing.snapshot_id
         {
             return Err(conflict());
         }
@@ -273,10 +276,8 @@ impl IcebergCommitter {
         }
 
         // Write the snapshot, make it the head of the main branch, and store the offsets with it.
-        let snapshot = Box::pin(
-            SnapshotWriter::new(table.location.clone(), latest.clone(), schema).write(changes),
-        )
-        .await?;
+        let writer = SnapshotWriter::new(table.location.clone(), latest.clone(), schema);
+        let snapshot = Box::pin(writer.write(changes, &self.listing)).await?;
         let reference = SnapshotReference::new(
             snapshot.snapshot_id(),
             SnapshotRetention::branch(None, None, None),
@@ -408,14 +409,23 @@ impl Committer for IcebergCommitter {
         self.must_overwrite
     }
 
+    fn deletes_rows(&self) -> bool {
+        self.options.deletes_rows
+    }
+
+    fn store(&self) -> Option<FileStore> {
+        Some(FileStore {
+            location: self.table.as_ref()?.location.clone(),
+            options: self.options.clone(),
+            naming: |_, file| snapshot::data_name(file),
+        })
+    }
+
     async fn files(&mut self) -> Result<(Location, Vec<Arc<StoredFile>>)> {
         let latest = self.latest().await?;
-        self.listed_snapshot_id = latest.current_snapshot_id();
         let location = &self.table.as_ref().ok_or_else(conflict)?.location;
-        Ok((
-            location.clone(),
-            manifests::live_files(location, &latest).await?,
-        ))
+        self.listing = Box::pin(self.listing.refresh(location, &latest)).await?;
+        Ok((location.clone(), self.listing.stored_files()))
     }
 
     async fn commit(&mut self, changes: FileChanges, offsets: &Offsets) -> Result<()> {

@@ -1,29 +1,34 @@
 //! Writes the Iceberg snapshot for a sink's commit, and chooses the old snapshots to expire.
 //!
-//! A snapshot has one *manifest list*, which names *manifests*, which in turn list the data files.
+//! A snapshot has one *manifest list*, which names *manifests*, which in turn list the data files
+//! and the delete files.
 //!
 //! [`SnapshotWriter::write`] writes manifests for the added files, and rewrites the manifests that
 //! list a removed file. The new manifest list names these together with the unchanged manifests.
 //! The snapshot takes effect only when the catalog accepts it.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-use tailwater_client::now_ms;
 
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use iceberg::io::FileIO;
 use iceberg::spec::{
     DataContentType, DataFileBuilder, DataFileFormat, Datum, Literal, ManifestContentType,
     ManifestFile, ManifestListWriter, ManifestWriter, ManifestWriterBuilder, Operation, SchemaRef,
-    Snapshot, SnapshotRef, Summary, TableMetadata,
+    Snapshot, SnapshotRef, Struct, Summary, TableMetadata,
 };
+use parquet::arrow::PARQUET_FIELD_ID_META_KEY;
+use tailwater_client::now_ms;
 use tokio::runtime::Handle;
 use uuid::Uuid;
 
+use super::listing::{FileListing, ListedFile};
 use super::manifests;
-use crate::committer::{self, FileChanges, StoredFile};
+use super::position_deletes::{self, DeletePlan};
+use crate::committer::{self, FileChanges};
 use crate::error::{OrFatal, Result, blocking};
 use crate::files::{Bound, Bounds, DataFile};
-use crate::location::Location;
+use crate::location::{CONCURRENT_REQUESTS, Location};
 use crate::partitioning::PartitionValue;
 
 /// Once a table has this many small manifests, the next commit merges them. Otherwise their number
@@ -41,18 +46,73 @@ const ENGINE_KEY: &str = "engine-name";
 const ENGINE_NAME: &str = "tailwater";
 /// Makes a manifest entry inherit the sequence number of its snapshot.
 const INHERITED_SEQUENCE_NUMBER: i64 = -1;
+/// The end of a manifest's name, after its UUID.
+const MANIFEST_SUFFIX: &str = "-m0.avro";
 const WRITING: &str = "write an Iceberg manifest";
 
 pub(super) fn data_name(file: &DataFile) -> String {
     format!("data/{}.parquet", file.id)
 }
 
-/// Returns whether [`data_name`] can have returned `name`.
-pub(super) fn is_data_name(name: &str) -> bool {
+/// Returns whether `name` is one of a sink's: a UUID of version 7 between `prefix` and `suffix`.
+fn is_own_name(name: &str, prefix: &str, suffix: &str) -> bool {
     let id = name
-        .strip_prefix("data/")
-        .and_then(|rest| rest.strip_suffix(".parquet"));
+        .strip_prefix(prefix)
+        .and_then(|rest| rest.strip_suffix(suffix));
     id.is_some_and(|id| Uuid::parse_str(id).is_ok_and(|id| id.get_version_num() == 7))
+}
+
+/// Returns whether a sink can have given `name` to a data file or a delete file.
+pub(super) fn is_data_name(name: &str) -> bool {
+    is_own_name(name, "data/", ".parquet")
+        || is_own_name(name, "data/", position_deletes::NAME_SUFFIX)
+}
+
+/// Returns whether a sink can have given `name` to a manifest.
+pub(super) fn is_manifest_name(name: &str) -> bool {
+    is_own_name(name, "metadata/", MANIFEST_SUFFIX)
+}
+
+/// Returns the partition of a new file, in the table's default partition spec.
+pub(super) fn partition_values(file: &DataFile) -> Struct {
+    use PartitionValue::{Boolean, Day, Hour, Int, Long, Month, Null, Text};
+    let values = file.partition.iter().map(|value| match value {
+        Null => None,
+        Boolean(value) => Some(Literal::bool(*value)),
+        Int(value) | Hour(value) | Day(value) | Month(value) => Some(Literal::int(*value)),
+        Long(value) => Some(Literal::long(*value)),
+        Text(value) => Some(Literal::string(value)),
+    });
+    values.collect()
+}
+
+/// The number, rows and size of some files.
+#[derive(Default)]
+struct FileTotals {
+    files: u64,
+    rows: u64,
+    bytes: u64,
+}
+
+impl FileTotals {
+    fn add(&mut self, rows: u64, bytes: u64) {
+        self.files += 1;
+        self.rows = self.rows.saturating_add(rows);
+        self.bytes = self.bytes.saturating_add(bytes);
+    }
+}
+
+/// The totals of the files that a snapshot adds, or of those that it removes.
+#[derive(Default)]
+struct Totals {
+    data: FileTotals,
+    deletes: FileTotals,
+}
+
+impl Totals {
+    fn bytes(&self) -> u64 {
+        self.data.bytes.saturating_add(self.deletes.bytes)
+    }
 }
 
 /// The writer of one snapshot's metadata files.
@@ -79,29 +139,28 @@ impl SnapshotWriter {
         }
     }
 
-    /// Writes a snapshot that applies `changes` to the current one.
-    pub(super) async fn write(&self, changes: &FileChanges) -> Result<Snapshot> {
+    /// Writes a snapshot that applies `changes` to the current one. Unless they are an append, that
+    /// must be the snapshot of `listing`.
+    pub(super) async fn write(
+        &self,
+        changes: &FileChanges,
+        listing: &FileListing,
+    ) -> Result<Snapshot> {
         let id = self.id;
         let parent = self.table.current_snapshot_id();
         let sequence_number = self.table.next_sequence_number();
 
-        // List the added files in new manifests, and keep or rewrite the existing ones.
-        let mut manifests = Vec::new();
-        for files in changes.added.chunks(MANIFEST_FILES_MAX) {
-            let mut writer = self.new_manifest(self.table.default_partition_spec_id())?;
-            let this = self.clone();
-            let files = files.to_vec();
-            let add = move || {
-                for file in &files {
-                    writer
-                        .add_file(this.describe(file)?, INHERITED_SEQUENCE_NUMBER)
-                        .or_fatal(WRITING)?;
-                }
-                Ok(writer)
-            };
-            manifests.push(self.finish_manifest(blocking(add).await?).await?);
+        let mut plan = DeletePlan::new(listing, changes, self.table.default_partition_spec_id())?;
+        let mut removed = std::mem::take(&mut plan.removed);
+        for file in &changes.removed {
+            removed.push(Arc::clone(listing.entry_of(file)?));
         }
-        manifests.extend(self.existing_manifests(&changes.removed).await?);
+
+        // List the added files in new manifests, and keep or rewrite the existing ones.
+        let mut added = Totals::default();
+        let mut manifests = self.add_data_files(&changes.added, &mut added).await?;
+        manifests.extend(self.add_delete_files(plan, &mut added).await?);
+        manifests.extend(self.existing_manifests(&removed).await?);
 
         // Write the manifest list.
         let url = self
@@ -123,37 +182,118 @@ impl SnapshotWriter {
             .with_sequence_number(sequence_number)
             .with_timestamp_ms(now_ms().max(self.table.last_updated_ms()))
             .with_manifest_list(url)
-            .with_summary(self.summary(changes))
+            .with_summary(self.summary(changes.operation, &added, &removed))
             .with_schema_id(self.schema.schema_id())
             .build())
     }
 
+    /// Writes the manifests of new data files, and counts the files in `added`.
+    async fn add_data_files(
+        &self,
+        files: &[DataFile],
+        added: &mut Totals,
+    ) -> Result<Vec<ManifestFile>> {
+        for file in files {
+            added.data.add(file.rows, file.size_bytes);
+        }
+        let this = self.clone();
+        let files = files.to_vec();
+        let described = blocking(move || files.iter().map(|file| this.describe(file)).collect());
+
+        let spec_id = self.table.default_partition_spec_id();
+        self.new_manifests(spec_id, ManifestContentType::Data, described.await?)
+            .await
+    }
+
+    /// Writes the new delete files and their manifests, and counts the files in `added`.
+    async fn add_delete_files(
+        &self,
+        plan: DeletePlan,
+        added: &mut Totals,
+    ) -> Result<Vec<ManifestFile>> {
+        let mut writes = stream::iter(plan.new)
+            .map(|(partition, positions)| async move {
+                let spec_id = partition.spec_id;
+                let file = position_deletes::write(self.location.clone(), partition, positions);
+                file.await.map(|file| (spec_id, file))
+            })
+            .buffer_unordered(CONCURRENT_REQUESTS)
+            .boxed();
+        let mut by_spec = BTreeMap::<_, Vec<_>>::new();
+        while let Some((spec_id, file)) = writes.try_next().await? {
+            added
+                .deletes
+                .add(file.record_count(), file.file_size_in_bytes());
+            by_spec.entry(spec_id).or_default().push(file);
+        }
+
+        let mut manifests = Vec::new();
+        for (spec_id, files) in by_spec {
+            let content = ManifestContentType::Deletes;
+            manifests.extend(self.new_manifests(spec_id, content, files).await?);
+        }
+        Ok(manifests)
+    }
+
+    /// Writes manifests that add `files`.
+    async fn new_manifests(
+        &self,
+        spec_id: i32,
+        content: ManifestContentType,
+        files: Vec<iceberg::spec::DataFile>,
+    ) -> Result<Vec<ManifestFile>> {
+        let mut manifests = Vec::new();
+        for files in files.chunks(MANIFEST_FILES_MAX) {
+            let mut writer = self.new_manifest(spec_id, content)?;
+            for file in files {
+                writer
+                    .add_file(file.clone(), INHERITED_SEQUENCE_NUMBER)
+                    .or_fatal(WRITING)?;
+            }
+            manifests.push(self.finish_manifest(writer).await?);
+        }
+        Ok(manifests)
+    }
+
     /// Returns the current manifests, with replacements for the manifests that list `removed`
     /// files.
-    async fn existing_manifests(&self, removed: &[Arc<StoredFile>]) -> Result<Vec<ManifestFile>> {
+    async fn existing_manifests(&self, removed: &[Arc<ListedFile>]) -> Result<Vec<ManifestFile>> {
         let Some(parent) = self.table.current_snapshot() else {
             return Ok(Vec::new());
         };
-        let affected: BTreeSet<_> = removed.iter().map(|file| &*file.reference).collect();
+        let affected: BTreeSet<_> = removed.iter().map(|file| &*file.manifest).collect();
         let urls: BTreeSet<_> = removed
             .iter()
-            .map(|file| self.location.url_of(&file.name))
+            .map(|file| self.location.url_of(&file.stored.name))
             .collect();
 
-        let mut replaced = Vec::new();
+        // Manifests of one kind are replaced by one, as long as that stays small. A commit then
+        // writes few manifests, however many list its files.
+        let mut groups: Vec<Vec<ManifestFile>> = Vec::new();
         let mut unchanged = Vec::new();
         for manifest in manifests::read_list(&self.location, parent).await? {
             if affected.contains(manifest.manifest_path.as_str()) {
-                replaced.push(self.copy_manifests(&[manifest], &urls).await?);
+                match groups.iter_mut().find(|group| has_room(group, &manifest)) {
+                    Some(group) => group.push(manifest),
+                    None => groups.push(vec![manifest]),
+                }
             } else if manifests::has_live_files(&manifest) {
                 unchanged.push(manifest);
             }
         }
-        replaced.extend(self.merge_small_manifests(unchanged).await?);
+
+        let mut replaced = Vec::new();
+        for group in groups {
+            replaced.push(self.copy_manifests(&group, &urls).await?);
+        }
+        for content in [ManifestContentType::Data, ManifestContentType::Deletes] {
+            unchanged = self.merge_small_manifests(unchanged, content).await?;
+        }
+        replaced.extend(unchanged);
         Ok(replaced)
     }
 
-    /// Copies the live entries of manifests with one partition spec, and marks the files with the
+    /// Copies the live entries of manifests of one kind, and marks the files with the
     /// `removed` URLs as deleted. Entries keep their sequence numbers, which decide what delete
     /// files apply to.
     async fn copy_manifests(
@@ -161,7 +301,7 @@ impl SnapshotWriter {
         sources: &[ManifestFile],
         removed: &BTreeSet<String>,
     ) -> Result<ManifestFile> {
-        let mut writer = self.new_manifest(sources[0].partition_spec_id)?;
+        let mut writer = self.new_manifest(sources[0].partition_spec_id, sources[0].content)?;
         for source in sources {
             let manifest = manifests::read(&self.location, source).await?;
             for entry in manifest.entries().iter().filter(|entry| entry.is_alive()) {
@@ -185,17 +325,17 @@ impl SnapshotWriter {
         self.finish_manifest(writer).await
     }
 
-    /// Returns `list` with its oldest small manifests merged into one, if there are enough of them.
-    async fn merge_small_manifests(&self, list: Vec<ManifestFile>) -> Result<Vec<ManifestFile>> {
+    /// Returns `list` with its oldest small manifests for `content` merged into one, if there are
+    /// enough of them.
+    async fn merge_small_manifests(
+        &self,
+        list: Vec<ManifestFile>,
+        content: ManifestContentType,
+    ) -> Result<Vec<ManifestFile>> {
         let is_small = |manifest: &ManifestFile| {
-            let files = manifest
-                .added_files_count
-                .zip(manifest.existing_files_count);
-            manifest.content == ManifestContentType::Data
+            manifest.content == content
                 && manifest.partition_spec_id == self.table.default_partition_spec_id()
-                && files.is_some_and(|(added, existing)| {
-                    added.saturating_add(existing) <= SMALL_MANIFEST_FILES_MAX
-                })
+                && live_file_count(manifest) <= SMALL_MANIFEST_FILES_MAX
         };
 
         let (mut small, mut manifests): (Vec<_>, Vec<_>) = list.into_iter().partition(is_small);
@@ -207,23 +347,23 @@ impl SnapshotWriter {
         Ok(small)
     }
 
-    fn new_manifest(&self, spec_id: i32) -> Result<ManifestWriter> {
+    fn new_manifest(&self, spec_id: i32, content: ManifestContentType) -> Result<ManifestWriter> {
+        let name = format!("metadata/{}{MANIFEST_SUFFIX}", Uuid::now_v7());
         let output = self
             .memory
-            .new_output(
-                self.location
-                    .url_of(&format!("metadata/{}-m0.avro", Uuid::now_v7())),
-            )
+            .new_output(self.location.url_of(&name))
             .or_fatal(WRITING)?;
         let spec = self
             .table
             .partition_spec_by_id(spec_id)
             .ok_or("unknown partition spec");
         let spec = spec.or_fatal(WRITING)?.as_ref().clone();
-        Ok(
-            ManifestWriterBuilder::new(output, Some(self.id), self.schema.clone(), spec)
-                .build_v2_data(),
-        )
+
+        let builder = ManifestWriterBuilder::new(output, Some(self.id), self.schema.clone(), spec);
+        Ok(match content {
+            ManifestContentType::Data => builder.build_v2_data(),
+            ManifestContentType::Deletes => builder.build_v2_deletes(),
+        })
     }
 
     async fn finish_manifest(&self, writer: ManifestWriter) -> Result<ManifestFile> {
@@ -246,22 +386,15 @@ impl SnapshotWriter {
 
     /// Returns the manifest's description of a new file.
     fn describe(&self, file: &DataFile) -> Result<iceberg::spec::DataFile> {
-        use PartitionValue::{Boolean, Day, Hour, Int, Long, Month, Null, Text};
-        let partition = file.partition.iter().map(|value| match value {
-            Null => None,
-            Boolean(value) => Some(Literal::bool(*value)),
-            Int(value) | Hour(value) | Day(value) | Month(value) => Some(Literal::int(*value)),
-            Long(value) => Some(Literal::long(*value)),
-            Text(value) => Some(Literal::string(value)),
-        });
-
         // Iceberg stores a column's statistics under its field ID.
         let mut value_counts = HashMap::new();
         let mut null_counts = HashMap::new();
         let mut lower_bounds = HashMap::new();
         let mut upper_bounds = HashMap::new();
         for column in &file.columns {
-            let Some(field) = self.schema.as_struct().field_by_name(column.field.name()) else {
+            // The column may have been renamed or dropped since a compaction wrote the file.
+            let id = column.field.metadata().get(PARQUET_FIELD_ID_META_KEY);
+            let Some(field) = id.and_then(|id| self.schema.field_by_id(id.parse().ok()?)) else {
                 continue;
             };
             value_counts.insert(field.id, file.rows);
@@ -278,7 +411,7 @@ impl SnapshotWriter {
             .file_format(DataFileFormat::Parquet)
             .file_path(self.location.url_of(&data_name(file)))
             .partition_spec_id(spec.spec_id())
-            .partition(partition.collect())
+            .partition(partition_values(file))
             .record_count(file.rows)
             .file_size_in_bytes(file.size_bytes)
             .value_counts(value_counts)
@@ -290,32 +423,31 @@ impl SnapshotWriter {
     }
 
     /// Returns the snapshot's summary: what it adds and removes, and the table's new totals.
-    fn summary(&self, changes: &FileChanges) -> Summary {
-        let FileChanges { added, removed, .. } = changes;
-        let added_rows: u64 = added.iter().map(|file| file.rows).sum();
-        let added_bytes: u64 = added.iter().map(|file| file.size_bytes).sum();
-        let removed_rows = removed
-            .iter()
-            .map(|file| file.rows)
-            .fold(0, u64::saturating_add);
-        let removed_bytes = removed
-            .iter()
-            .map(|file| file.size_bytes)
-            .fold(0, u64::saturating_add);
+    fn summary(
+        &self,
+        operation: committer::Operation,
+        added: &Totals,
+        removed_files: &[Arc<ListedFile>],
+    ) -> Summary {
+        let mut removed = Totals::default();
+        for file in removed_files {
+            let totals = if file.is_data {
+                &mut removed.data
+            } else {
+                &mut removed.deletes
+            };
+            totals.add(file.stored.rows, file.stored.size_bytes);
+        }
 
         // Each row has a counter's name, the prefix of the key for its decrease, the amount added
         // and the amount removed.
+        #[rustfmt::skip]
         let counters = [
-            (
-                "data-files",
-                "deleted",
-                added.len() as u64,
-                removed.len() as u64,
-            ),
-            ("records", "deleted", added_rows, removed_rows),
-            ("files-size", "removed", added_bytes, removed_bytes),
-            ("delete-files", "removed", 0, 0),
-            ("position-deletes", "removed", 0, 0),
+            ("data-files", "deleted", added.data.files, removed.data.files),
+            ("records", "deleted", added.data.rows, removed.data.rows),
+            ("files-size", "removed", added.bytes(), removed.bytes()),
+            ("delete-files", "removed", added.deletes.files, removed.deletes.files),
+            ("position-deletes", "removed", added.deletes.rows, removed.deletes.rows),
             ("equality-deletes", "removed", 0, 0),
         ];
         let mut properties = vec![(ENGINE_KEY.to_owned(), ENGINE_NAME.to_owned())];
@@ -334,9 +466,9 @@ impl SnapshotWriter {
         }
 
         Summary {
-            operation: match changes.operation {
+            operation: match operation {
                 committer::Operation::Compact => Operation::Replace,
-                _ if changes.removed.is_empty() => Operation::Append,
+                _ if removed_files.is_empty() && added.deletes.files == 0 => Operation::Append,
                 _ => Operation::Overwrite,
             },
             additional_properties: properties.into_iter().collect(),
@@ -355,6 +487,21 @@ impl SnapshotWriter {
             None => Some(0),
         }
     }
+}
+
+/// Returns the number of a manifest's live entries, or the largest number if it is unknown.
+fn live_file_count(manifest: &ManifestFile) -> u32 {
+    let added = manifest.added_files_count.unwrap_or(u32::MAX);
+    let existing = manifest.existing_files_count.unwrap_or(u32::MAX);
+    added.saturating_add(existing)
+}
+
+/// Returns whether `manifest` and those in `group` can be replaced by one small manifest.
+fn has_room(group: &[ManifestFile], manifest: &ManifestFile) -> bool {
+    let counts = group.iter().chain([manifest]).map(live_file_count);
+    group[0].content == manifest.content
+        && group[0].partition_spec_id == manifest.partition_spec_id
+        && counts.fold(0, u32::saturating_add) <= SMALL_MANIFEST_FILES_MAX
 }
 
 /// Runs an encoder that is asynchronous only in name, because it writes to memory.

@@ -23,14 +23,21 @@ const CACHE_BYTES_MAX: usize = 32 << 20;
 /// The size of a cached delete without its key.
 const ENTRY_BYTES: usize = 96;
 
+/// The last delete of a key in a partition.
+#[derive(Clone, Copy)]
+struct CachedDelete {
+    timestamp_ms: i64,
+    /// The latest timestamp of any record up to the delete.
+    peak_ms: i64,
+}
+
 /// The deletes in a range of one partition.
 #[derive(Default)]
 struct DeleteCache {
     offsets: Range<i64>,
     /// The latest timestamp of any record so far.
     peak_ms: i64,
-    /// The timestamp of each key's last delete, and `peak_ms` at that record.
-    deletes: BTreeMap<String, (i64, i64)>,
+    deletes: BTreeMap<String, CachedDelete>,
     size_bytes: usize,
 }
 
@@ -41,13 +48,18 @@ impl DeleteCache {
         self.deletes.clear();
     }
 
+    /// Adds the deletes of the chunk that follows the cached range.
     fn extend(&mut self, chunk: &RecordChunk, decoder: &mut ChangeDecoder) -> Result<()> {
         for record in &chunk.records {
             self.peak_ms = self.peak_ms.max(record.timestamp);
             match decoder.decode(record) {
                 Ok(Change::Delete(key)) => {
                     self.size_bytes += key.len() + ENTRY_BYTES;
-                    self.deletes.insert(key, (record.timestamp, self.peak_ms));
+                    let delete = CachedDelete {
+                        timestamp_ms: record.timestamp,
+                        peak_ms: self.peak_ms,
+                    };
+                    self.deletes.insert(key, delete);
                 }
                 Ok(_) | Err(SourceError::Undecodable(_)) => {}
                 Err(error) => return Err(error.into()),
@@ -57,13 +69,14 @@ impl DeleteCache {
         Ok(())
     }
 
+    /// Marks the pending rows from other partitions that a delete in `partition` may be meant for.
     fn mark(&self, partition: i32, pending: &mut PendingChanges) {
-        for (key, &(deleted_ms, peak_ms)) in &self.deletes {
+        for (key, delete) in &self.deletes {
             if let Some(version) = pending.versions.get_mut(key.as_str())
-                && version.origin.partition != i64::from(partition)
-                && version.origin.timestamp_ms <= peak_ms
+                && version.origin.partition != partition
+                && version.origin.timestamp_ms <= delete.peak_ms
             {
-                let found = if version.origin.timestamp_ms < deleted_ms {
+                let found = if version.origin.timestamp_ms < delete.timestamp_ms {
                     Deletion::Later
                 } else {
                     Deletion::Unordered
@@ -101,70 +114,94 @@ impl DeleteHistory {
         offsets: &Offsets,
     ) -> Result<Option<String>> {
         let committed = std::mem::replace(&mut self.merged, offsets.clone());
-        let topic = &self.context.topic;
-        let oldest = lock(merger).pending.oldest_rows();
-        let queries = Vec::from_iter(committed.keys().filter_map(|&partition| {
-            let other = oldest
-                .iter()
-                .find(|origin| origin.partition != i64::from(partition))?;
-            let query = match other.timestamp_ms {
-                ..0 => OffsetQuery::Earliest,
-                time_ms => OffsetQuery::At(time_ms),
-            };
-            Some(OffsetLookup::new(Arc::clone(&topic.name), partition, query))
-        }));
-        if queries.is_empty() {
+        let lookups = self.start_lookups(&lock(merger).pending, &committed);
+        if lookups.is_empty() {
             return Ok(None);
         }
-        let reader = match &mut self.reader {
+
+        let mut reader = match self.reader.take() {
             Some(reader) => reader,
-            none => none.insert(TopicReader::new(self.context.connect().await?, topic)),
+            None => TopicReader::new(self.context.connect().await?, &self.context.topic),
         };
-        let starts = Box::pin(reader.client().offsets_or_end(&queries)).await?;
+        let starts = Box::pin(reader.client().offsets_or_end(&lookups)).await?;
         let log_starts = reader.refresh().await?.start_offsets();
+
         let mut warning = None;
-        for (lookup, start) in queries.into_iter().zip(starts) {
-            let OffsetLookup {
-                topic: name,
-                partition,
-                ..
-            } = lookup;
+        for (lookup, start) in lookups.into_iter().zip(starts) {
+            let partition = lookup.partition;
             let end = committed[&partition];
             if start >= end {
                 continue;
             }
             if start > 0 && log_starts.get(&partition) >= Some(&start) {
                 warning = Some(format!(
-                    "records have arrived that are older than all that {name}-{partition} \
-                     retains, so if their keys were deleted there, the rows are back; delete them \
-                     again, and raise retention.ms"
+                    "records have arrived that are older than all that {}-{partition} retains, so \
+                     if their keys were deleted there, the rows are back; delete them again, and \
+                     raise retention.ms",
+                    lookup.topic
                 ));
             }
-            let mut cache = self.caches.remove(&partition).unwrap_or_default();
-            if !(cache.offsets.start..=cache.offsets.end).contains(&start) {
-                cache.restart_at(start);
-                cache.peak_ms = i64::MIN;
-            }
-            reader.assign(partition, cache.offsets.end..end);
-            // If retention overtakes the reader, the next attempt starts further on.
-            let retriable = |error: SourceError| JobError::Unavailable(error.to_string());
-            while let Some(chunk) = reader.next().await.map_err(retriable)? {
-                cache = with_locked(merger, move |merger| {
-                    cache.extend(&chunk, &mut merger.decoder)?;
-                    if cache.size_bytes > CACHE_BYTES_MAX / merger.partitions {
-                        cache.mark(partition, &mut merger.pending);
-                        cache.restart_at(chunk.next_offset);
-                    }
-                    Ok(cache)
-                })
-                .await?;
-            }
-            let marking = with_locked(merger, move |merger| {
-                cache.mark(partition, &mut merger.pending);
+            Box::pin(self.search(&mut reader, merger, partition, start..end)).await?;
+        }
+
+        self.reader = Some(reader);
+        Ok(warning)
+    }
+
+    /// Returns a lookup of the offset at which the search starts in each partition. That is at the
+    /// time of the oldest pending row from any other partition.
+    fn start_lookups(&self, pending: &PendingChanges, committed: &Offsets) -> Vec<OffsetLookup> {
+        let oldest = pending.oldest_rows();
+        let mut lookups = Vec::new();
+        for &partition in committed.keys() {
+            let Some(other) = oldest.iter().find(|origin| origin.partition != partition) else {
+                continue;
+            };
+            let query = match other.timestamp_ms {
+                ..0 => OffsetQuery::Earliest,
+                time_ms => OffsetQuery::At(time_ms),
+            };
+            let topic = Arc::clone(&self.context.topic.name);
+            lookups.push(OffsetLookup::new(topic, partition, query));
+        }
+        lookups
+    }
+
+    /// Marks the pending rows that have a delete among these `offsets` of a partition. It reads only
+    /// the records that are not cached.
+    async fn search(
+        &mut self,
+        reader: &mut TopicReader,
+        merger: &Arc<Mutex<Merger>>,
+        partition: i32,
+        offsets: Range<i64>,
+    ) -> Result<()> {
+        let mut cache = self.caches.remove(&partition).unwrap_or_default();
+        if !(cache.offsets.start..=cache.offsets.end).contains(&offsets.start) {
+            cache.restart_at(offsets.start);
+            cache.peak_ms = i64::MIN;
+        }
+        reader.assign(partition, cache.offsets.end..offsets.end);
+
+        // If retention overtakes the reader, the next attempt starts further on.
+        let retriable = |error: SourceError| JobError::Unavailable(error.to_string());
+        while let Some(chunk) = reader.next().await.map_err(retriable)? {
+            let extending = with_locked(merger, move |merger| {
+                cache.extend(&chunk, &mut merger.decoder)?;
+                if cache.size_bytes > CACHE_BYTES_MAX / merger.partitions {
+                    cache.mark(partition, &mut merger.pending);
+                    cache.restart_at(chunk.next_offset);
+                }
                 Ok(cache)
             });
-            self.caches.insert(partition, marking.await?);
+            cache = extending.await?;
         }
-        Ok(warning)
+
+        let marking = with_locked(merger, move |merger| {
+            cache.mark(partition, &mut merger.pending);
+            Ok(cache)
+        });
+        self.caches.insert(partition, marking.await?);
+        Ok(())
     }
 }

@@ -25,23 +25,30 @@ pub(super) struct KeyState {
 }
 
 impl KeyState {
+    /// Accepts any primary key next, because the table's rows are being replaced.
+    pub(super) fn forget_columns(&mut self) {
+        self.columns = None;
+    }
+
     /// Fails if a change has another primary key than the table's rows, which it would never
     /// replace.
     pub(super) fn check_columns(&mut self, change: &Change, columns: Option<&str>) -> Result<()> {
         if *change == Change::Truncate {
-            self.columns = None;
+            self.forget_columns();
         }
         let Some(new) = columns else {
             return Ok(());
         };
-        match self.columns.get_or_insert_with(|| new.to_owned()).as_str() {
-            old if old == new => Ok(()),
-            old => Err(JobError::Fatal(format!(
-                "the primary key has changed from ({old:.200}) to ({new:.200}) without a \
-                 TRUNCATE, so old rows would remain; create a sink with a new table and --start \
-                 latest, and then take a new snapshot"
-            ))),
+
+        let old = self.columns.get_or_insert_with(|| new.to_owned());
+        if old == new {
+            return Ok(());
         }
+        Err(JobError::Fatal(format!(
+            "the primary key has changed from ({old:.200}) to ({new:.200}) without a reload or a \
+             TRUNCATE, so old rows would remain; create a sink with a new table and --start \
+             latest, and then take a new snapshot"
+        )))
     }
 }
 
@@ -57,13 +64,18 @@ pub(super) fn moved(subject: &str) -> JobError {
 
 /// Fails if the record's key may have moved, unless the merge orders by timestamp. Blocks.
 pub(super) fn admit(merger: &mut Merger, partition: i32, record: &Record) -> Result<()> {
-    if let (Some(partitioners), Some(key)) = (&mut merger.keys.partitioners, &record.key) {
-        let framing = merger.decoder.key_framing(record)?;
-        if partitioners.admit(partition, key, &framing) == Admission::Rejected {
-            let topic = &merger.options.topic;
-            let offset = record.offset;
-            return Err(moved(&format!("{topic}-{partition} at offset {offset}")));
-        }
+    let Some(partitioners) = &mut merger.keys.partitioners else {
+        return Ok(());
+    };
+    let Some(key) = &record.key else {
+        return Ok(());
+    };
+
+    let framing = merger.decoder.key_framing(record)?;
+    if partitioners.admit(partition, key, &framing) == Admission::Rejected {
+        let topic = &merger.options.topic;
+        let offset = record.offset;
+        return Err(moved(&format!("{topic}-{partition} at offset {offset}")));
     }
     Ok(())
 }
@@ -84,33 +96,47 @@ pub(crate) async fn restore_key_state(
         serde_json::from_str(stored)
             .or_fatal(&format!("read table property {KEY_STATE_PROPERTY}"))?
     };
-    let must_read;
-    (state.partitioners, must_read) = match state.partitioners.take() {
-        _ if may_move => (None, false),
-        Some(known) => (Some(known), false),
-        None if !committed.is_empty() && partitions.len() == 1 => {
-            (Some(Partitioners::single()), false)
+
+    let mut must_read = false;
+    if may_move {
+        state.partitioners = None;
+    } else if state.partitioners.is_none() {
+        let has_rows = !committed.is_empty();
+        if has_rows && partitions.len() == 1 {
+            state.partitioners = Some(Partitioners::single());
+        } else {
+            state.partitioners = Some(Partitioners::new(partitions.len()));
+            must_read = has_rows;
         }
-        None => (
-            Some(Partitioners::new(partitions.len())),
-            !committed.is_empty(),
-        ),
-    };
-    lock(merger).keys = state;
-    if !must_read {
-        return Ok(());
     }
+    lock(merger).keys = state;
+
+    if must_read {
+        admit_retained(merger, committed, context).await?;
+    }
+    Ok(())
+}
+
+/// Checks the keys of the retained records before `committed`.
+async fn admit_retained(
+    merger: &Arc<Mutex<Merger>>,
+    committed: &Offsets,
+    context: &JobContext,
+) -> Result<()> {
     let mut reader = TopicReader::new(context.connect().await?, &context.topic);
-    for (partition, retained) in partitions {
+    for (partition, retained) in &context.topic.partitions {
         let end = committed.get(partition).copied().unwrap_or(0);
         reader.assign(*partition, retained.start..end.min(retained.end));
     }
+
     // If retention overtakes the reader, the next attempt starts further on.
     let retriable = |error: SourceError| JobError::Unavailable(error.to_string());
     while let Some(chunk) = reader.next().await.map_err(retriable)? {
         with_locked(merger, move |merger| {
-            let mut records = chunk.records.iter();
-            records.try_for_each(|record| admit(merger, chunk.partition, record))
+            for record in &chunk.records {
+                admit(merger, chunk.partition, record)?;
+            }
+            Ok(())
         })
         .await?;
     }

@@ -1,25 +1,45 @@
 //! The last uncommitted change of each key.
+//!
+//! Within a topic partition, the last change is the one with the highest offset. A key has changes
+//! in several partitions only if it has *moved*, and the later timestamp then wins.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Included, Unbounded};
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
+use tailwater_source::Record;
 
+use super::columns::ColumnChange;
 use crate::committer::StoredFile;
+use crate::error::Result;
 use crate::files::Bounds;
 
-/// A position in [`PendingChanges::batches`], as batch and row.
-pub(super) type RowPosition = (usize, usize);
+/// The size of a node of [`RowVersion::unchanged`], which is allocated even for one field.
+const NODE_BYTES: usize = 600;
+
+/// The place of a row in [`PendingChanges::batches`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct RowPosition {
+    pub batch: usize,
+    pub row: usize,
+}
 
 /// The topic partition and the timestamp of a change.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Origin {
-    pub partition: i64,
+pub(crate) struct Origin {
+    pub partition: i32,
     pub timestamp_ms: i64,
 }
 
 impl Origin {
+    pub(super) fn of(partition: i32, record: &Record) -> Self {
+        Self {
+            partition,
+            timestamp_ms: record.timestamp,
+        }
+    }
+
     /// Returns whether this change is newer than one that was read after it. Offsets order only one
     /// partition.
     pub(super) fn supersedes(self, other: Self) -> bool {
@@ -62,6 +82,41 @@ pub(super) struct RowVersion {
 }
 
 impl RowVersion {
+    /// Returns the state of a key whose only change is an upsert or a delete.
+    fn new(origin: Origin, is_deleted: bool) -> Self {
+        Self {
+            origin,
+            is_deleted,
+            has_delete: is_deleted,
+            oldest: origin,
+            starts_with_delete: is_deleted,
+            deletion: None,
+            row: None,
+            unchanged: BTreeMap::new(),
+        }
+    }
+
+    /// Gives two versions of one key what both know about its pending changes.
+    fn share_history(&mut self, next: &mut Self) {
+        self.has_delete |= next.has_delete;
+        if self.oldest.supersedes(next.oldest) {
+            self.oldest = next.oldest;
+            self.starts_with_delete = next.is_deleted;
+        }
+        next.has_delete = self.has_delete;
+        next.oldest = self.oldest;
+        next.starts_with_delete = self.starts_with_delete;
+    }
+
+    /// Estimates the memory that this version takes in a map.
+    fn size_bytes(&self, key: &str) -> usize {
+        let fields = self.unchanged.keys();
+        let field_bytes: usize = fields
+            .map(|field| field.len() + key.len() + NODE_BYTES)
+            .sum();
+        key.len() + 2 * size_of::<Self>() + field_bytes
+    }
+
     /// Returns the key of the stored row that this one needs values of.
     pub(super) fn stored_source(&self) -> Option<&Arc<str>> {
         self.unchanged.values().find_map(|source| match source {
@@ -79,8 +134,10 @@ pub(super) struct PendingChanges {
     pub versions: BTreeMap<Arc<str>, RowVersion>,
     /// Whether all stored rows are deleted.
     pub is_truncated: bool,
-    /// Whether all files are rewritten, because a column has a wider type.
+    /// Whether all files are rewritten, because they do not suit the new columns.
     pub rewrites_all: bool,
+    /// The changes that stored rows need to match the table's new columns, oldest first.
+    pub column_changes: Vec<ColumnChange>,
     /// A key with a row and a delete whose order is unknown.
     pub unordered: Option<Arc<str>>,
     /// A key that has been found in two partitions.
@@ -90,6 +147,8 @@ pub(super) struct PendingChanges {
 }
 
 impl PendingChanges {
+    /// Makes `row` the key's row. It omits the values of the `unchanged` fields, and continues the
+    /// row of `old_key` if there is one.
     pub(super) fn upsert(
         &mut self,
         key: &str,
@@ -98,63 +157,74 @@ impl PendingChanges {
         unchanged: Vec<String>,
         old_key: Option<&str>,
     ) {
-        let source = |field: &str| {
-            let key = old_key.unwrap_or(key);
-            match self.versions.get(key) {
-                // A change of the key is a delete and then an insert. The row of any other delete
-                // is gone.
-                Some(last) if last.is_deleted != old_key.is_some() => ValueSource::Missing,
-                Some(last) if last.origin.partition != origin.partition => ValueSource::Missing,
-                None if old_key.is_some() => ValueSource::Missing,
-                Some(RowVersion {
-                    row: Some(row),
-                    unchanged,
-                    ..
-                }) => unchanged
-                    .get(field)
-                    .cloned()
-                    .unwrap_or(ValueSource::Pending(*row)),
-                _ => ValueSource::Stored(key.into()),
+        let mut version = RowVersion::new(origin, false);
+        version.row = Some(row);
+        for field in unchanged {
+            let source = self.value_source(&field, key, old_key, origin);
+            version.unchanged.insert(field, source);
+        }
+        self.insert(key, version);
+    }
+
+    /// Returns the place that has the value of an upsert's unchanged `field`.
+    fn value_source(
+        &self,
+        field: &str,
+        key: &str,
+        old_key: Option<&str>,
+        origin: Origin,
+    ) -> ValueSource {
+        let changes_key = old_key.is_some();
+        let previous_key = old_key.unwrap_or(key);
+        let Some(last) = self.versions.get(previous_key) else {
+            // A change of the key is a delete and then an insert, and that delete is not here.
+            if changes_key {
+                return ValueSource::Missing;
             }
+            return ValueSource::Stored(previous_key.into());
         };
-        let unchanged = unchanged
-            .into_iter()
-            .map(|field| (field.clone(), source(&field)))
-            .collect();
-        self.insert(
-            key,
-            RowVersion {
-                origin,
-                is_deleted: false,
-                has_delete: false,
-                oldest: origin,
-                starts_with_delete: false,
-                deletion: None,
-                row: Some(row),
-                unchanged,
-            },
-        );
+
+        // The row of a delete is gone, unless the delete is part of a change of the key.
+        if last.is_deleted != changes_key || last.origin.partition != origin.partition {
+            return ValueSource::Missing;
+        }
+        match (last.unchanged.get(field), last.row) {
+            (Some(source), _) => source.clone(),
+            (None, Some(row)) => ValueSource::Pending(row),
+            (None, None) => ValueSource::Stored(previous_key.into()),
+        }
     }
 
     pub(super) fn delete(&mut self, key: &str, origin: Origin) {
-        let last = self
-            .versions
-            .get(key)
-            .map(|last| (last.row, last.unchanged.clone()));
-        let (row, unchanged) = last.unwrap_or_default();
-        self.insert(
-            key,
-            RowVersion {
-                origin,
-                is_deleted: true,
-                has_delete: true,
-                oldest: origin,
-                starts_with_delete: true,
-                deletion: None,
-                row,
-                unchanged,
-            },
-        );
+        let mut version = RowVersion::new(origin, true);
+        if let Some(last) = self.versions.get(key) {
+            version.row = last.row;
+            version.unchanged.clone_from(&last.unchanged);
+        }
+        self.insert(key, version);
+    }
+
+    /// Returns a batch with one pending row.
+    pub(super) fn row(&self, position: RowPosition) -> RecordBatch {
+        self.batches[position.batch].slice(position.row, 1)
+    }
+
+    /// Converts the pending rows, and notes the change for the stored ones. Blocks.
+    pub(super) fn change_columns(&mut self, change: ColumnChange) -> Result<()> {
+        for batch in &mut self.batches {
+            let old_bytes = batch.get_array_memory_size();
+            *batch = change.apply(batch)?;
+            self.size_bytes += batch.get_array_memory_size().saturating_sub(old_bytes);
+        }
+        for version in self.versions.values_mut() {
+            for (field, source) in std::mem::take(&mut version.unchanged) {
+                if let Some(name) = change.new_name(&field) {
+                    version.unchanged.insert(name, source);
+                }
+            }
+        }
+        self.column_changes.push(change);
+        Ok(())
     }
 
     pub(super) fn truncate(&mut self) {
@@ -165,10 +235,9 @@ impl PendingChanges {
     /// Returns the origin of each partition's oldest row, in ascending order of time.
     pub(super) fn oldest_rows(&self) -> Vec<Origin> {
         let mut oldest = BTreeMap::new();
-        for RowVersion { origin, .. } in
-            self.versions.values().filter(|version| !version.is_deleted)
-        {
-            let known = oldest.entry(origin.partition).or_insert(*origin);
+        for version in self.versions.values().filter(|version| !version.is_deleted) {
+            let origin = version.origin;
+            let known = oldest.entry(origin.partition).or_insert(origin);
             known.timestamp_ms = known.timestamp_ms.min(origin.timestamp_ms);
         }
         let mut origins = Vec::from_iter(oldest.into_values());
@@ -176,62 +245,48 @@ impl PendingChanges {
         origins
     }
 
+    /// Adds a change, which replaces the key's last one unless that is newer.
     fn insert(&mut self, key: &str, mut version: RowVersion) {
-        /// The size of a node of [`RowVersion::unchanged`], which is allocated even for one field.
-        const NODE_BYTES: usize = 600;
         if let Some(last) = self.versions.get_mut(key) {
-            last.has_delete |= version.has_delete;
-            version.has_delete = last.has_delete;
-            if last.oldest.supersedes(version.oldest) {
-                last.oldest = version.oldest;
-                last.starts_with_delete = version.is_deleted;
-            }
-            version.oldest = last.oldest;
-            version.starts_with_delete = last.starts_with_delete;
-            let old = last.origin;
-            let new = &mut version.origin;
-            if old.partition == new.partition {
+            last.share_history(&mut version);
+
+            let last_ms = last.origin.timestamp_ms;
+            if last.origin.partition == version.origin.partition {
                 // A change is not older than the one before it, whatever its timestamp.
-                new.timestamp_ms = new.timestamp_ms.max(old.timestamp_ms);
+                version.origin.timestamp_ms = version.origin.timestamp_ms.max(last_ms);
             } else {
                 self.moved = Some(key.into());
-                if old.timestamp_ms == new.timestamp_ms && last.is_deleted != version.is_deleted {
+                if last_ms == version.origin.timestamp_ms && last.is_deleted != version.is_deleted {
                     self.unordered = Some(key.into());
                 }
             }
-        }
-        if self
-            .versions
-            .get(key)
-            .is_none_or(|last| !last.origin.supersedes(version.origin))
-        {
-            let fields = version
-                .unchanged
-                .keys()
-                .map(|field| field.len() + key.len() + NODE_BYTES);
-            self.size_bytes += key.len() + 2 * size_of::<RowVersion>() + fields.sum::<usize>();
-            self.versions.insert(key.into(), version);
-        } else if let Some(newer) = self.versions.get_mut(key) {
-            // This change may have replaced the stored values.
-            for source in newer.unchanged.values_mut() {
-                if matches!(source, ValueSource::Stored(_)) {
-                    *source = ValueSource::Missing;
+
+            if last.origin.supersedes(version.origin) {
+                // The older change may have replaced the stored values that the newer one needs.
+                for source in last.unchanged.values_mut() {
+                    if matches!(source, ValueSource::Stored(_)) {
+                        *source = ValueSource::Missing;
+                    }
                 }
+                return;
             }
         }
+
+        self.size_bytes += version.size_bytes(key);
+        self.versions.insert(key.into(), version);
     }
 
-    /// Returns whether a file's bounds admit a changed key. A Delta writer may cut the upper bound
-    /// short.
+    /// Returns whether a file's bounds admit a changed key.
     pub(super) fn overlaps(&self, file: &StoredFile) -> bool {
-        file.key_bounds
-            .as_ref()
-            .is_none_or(|Bounds { lower, upper }| {
-                let mut keys = self
-                    .versions
-                    .range::<str, _>((Included(lower.as_str()), Unbounded));
-                keys.next()
-                    .is_some_and(|(key, _)| **key <= **upper || key.starts_with(upper))
-            })
+        let Some(Bounds { lower, upper }) = &file.key_bounds else {
+            return true;
+        };
+        let range = (Included(lower.as_str()), Unbounded);
+        let Some((first_key, _)) = self.versions.range::<str, _>(range).next() else {
+            return false;
+        };
+
+        // A Delta writer may cut the upper bound short.
+        **first_key <= **upper || first_key.starts_with(upper)
     }
 }

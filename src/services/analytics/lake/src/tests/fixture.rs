@@ -1,11 +1,8 @@
-//! A table in a temporary directory, with a catalog and with readers that are independent of the
-//! committers.
+//! A table in a temporary directory, with a catalog.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use arrow::array::AsArray;
-use arrow::datatypes::Int64Type;
 use axum::Router;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
@@ -16,17 +13,18 @@ use iceberg::spec::{
     FormatVersion, Manifest, ManifestList, SortOrder, TableMetadata, TableMetadataBuilder,
 };
 use iceberg_catalog_rest::{CommitTableRequest, CreateTableRequest};
-use parquet::arrow::arrow_reader::ParquetRecordBatchReader;
 use serde_json::{Value, json};
 use tailwater_analytics_api::{SinkMode, SinkSpec};
 use tailwater_jobs::{CommitReport, JobWriter, Secrets};
 use tailwater_source::{Record, RecordChunk};
 use tempfile::TempDir;
 
+use super::reader::{self, LiveFiles};
 use crate::Sinks;
 use crate::committer::{Committer, TableOptions};
 use crate::error::Result;
 use crate::rows::{RowDecoder, RowOptions};
+use crate::workspace::Workspaces;
 use crate::writer::SinkWriter;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -127,6 +125,7 @@ pub(super) struct Fixture {
     pub spec: SinkSpec,
     pub catalog: Arc<Mutex<Catalog>>,
     pub stops_at_rejection: bool,
+    pub workspaces: Arc<Workspaces>,
 }
 
 impl Fixture {
@@ -159,6 +158,7 @@ impl Fixture {
             spec,
             catalog,
             stops_at_rejection: false,
+            workspaces: Workspaces::new(std::env::temp_dir()),
         }
     }
 
@@ -171,6 +171,7 @@ impl Fixture {
             partitioning: RowOptions::new(&self.spec, topic)?.partitioning,
             removes_files: self.spec.removes_files(),
             overwriting_job: (self.spec.mode == SinkMode::Overwrite).then_some(uuid::Uuid::nil()),
+            deletes_rows: self.spec.mode == SinkMode::Merge && !self.spec.copy_on_write,
         }))
         .await
     }
@@ -179,7 +180,11 @@ impl Fixture {
         let mut options = RowOptions::new(&self.spec, topic)?;
         options.stops_at_rejection = self.stops_at_rejection;
         let committer = self.committer(topic).await?;
-        SinkWriter::new(&self.spec, committer, RowDecoder::new(options, Vec::new()))
+        let decoder = RowDecoder::new(options, Vec::new());
+        let workspace = self.workspaces.lease("", &self.spec);
+        let mut writer = SinkWriter::new(&self.spec, committer, decoder, workspace)?;
+        writer.resume_reload().await?;
+        Ok(writer)
     }
 
     /// Opens a writer, and commits up to each of `ends` that the table has not reached.
@@ -240,46 +245,28 @@ impl Fixture {
             .collect()
     }
 
+    /// Returns the data files that a reader sees.
+    pub(super) fn live_files(&self) -> LiveFiles {
+        match self.format {
+            Format::Iceberg => reader::iceberg_files(&self.manifests()),
+            Format::Delta => reader::delta_files(self.directory.path()),
+            Format::Plain => {
+                let mut files = self.files("");
+                files.retain(|path| path.extension() == Some("parquet".as_ref()));
+                files.into_iter().map(|path| (path, [].into())).collect()
+            }
+        }
+    }
+
+    /// Returns the rows that a reader sees.
+    pub(super) fn rows(&self) -> Vec<Value> {
+        reader::rows(&self.live_files())
+    }
+
     /// Returns the sorted offsets of the rows that a reader sees.
     pub(super) fn offsets(&self) -> Vec<i64> {
-        let has_extension = |wanted: &'static str| {
-            self.files("")
-                .into_iter()
-                .filter(move |path| path.extension() == Some(wanted.as_ref()))
-        };
-        let files: Vec<PathBuf> = match self.format {
-            Format::Plain => has_extension("parquet").collect(),
-            Format::Iceberg => self
-                .manifests()
-                .iter()
-                .flat_map(Manifest::entries)
-                .filter(|entry| entry.is_alive())
-                .map(|entry| entry.file_path().into())
-                .collect(),
-            Format::Delta => {
-                let log: Vec<u8> = has_extension("json").flat_map(read).collect();
-                let actions = serde_json::Deserializer::from_slice(&log).into_iter::<Value>();
-                let actions = Vec::from_iter(actions.map(Result::unwrap));
-                let paths = |kind: &'static str| {
-                    actions
-                        .iter()
-                        .filter_map(move |it| it[kind]["path"].as_str())
-                };
-                let live = paths("add").filter(|added| paths("remove").all(|it| it != *added));
-                live.map(|path| self.directory.path().join(path)).collect()
-            }
-        };
-        let batches = files
-            .iter()
-            .flat_map(|path| ParquetRecordBatchReader::try_new(read(path), 1024).unwrap());
-        let mut offsets: Vec<_> = batches
-            .flat_map(|batch| {
-                batch.unwrap()["_offset"]
-                    .as_primitive::<Int64Type>()
-                    .values()
-                    .to_vec()
-            })
-            .collect();
+        let rows = self.rows();
+        let mut offsets = Vec::from_iter(rows.iter().map(|row| row["_offset"].as_i64().unwrap()));
         offsets.sort_unstable();
         offsets
     }

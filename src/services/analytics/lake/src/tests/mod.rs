@@ -2,6 +2,9 @@
 //! the catalog.
 
 mod fixture;
+mod merges;
+mod reader;
+mod reloads;
 mod rewrites;
 mod rollbacks;
 mod tables;
@@ -58,6 +61,18 @@ async fn step() -> Result<()> {
         _ => {}
     }
     Ok(())
+}
+
+/// Runs `work`, and returns the number of its requests.
+async fn count_requests<T>(work: impl Future<Output = Result<T>>) -> u64 {
+    let plan = Arc::new(FaultPlan {
+        fault: Fault::Error,
+        steps_left: i64::MAX.into(),
+        reached: Notify::new(),
+        gate: Semaphore::new(0),
+    });
+    Box::pin(PLAN.scope(plan.clone(), work)).await.unwrap();
+    i64::MAX.abs_diff(plan.steps_left.load(Ordering::Relaxed)) / 2
 }
 
 /// Runs `writer` up to a fault, then `other`, and then the rest of a suspended writer. Returns

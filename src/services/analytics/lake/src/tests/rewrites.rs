@@ -1,10 +1,6 @@
 //! Tests of the commits that remove files.
 
-use iceberg::io::FileIO;
-use iceberg::spec::{
-    FormatVersion, ManifestContentType, ManifestList, ManifestListWriter, SnapshotReference,
-    SnapshotRetention,
-};
+use iceberg::spec::{SnapshotReference, SnapshotRetention};
 use serde_json::json;
 use tailwater_analytics_api::SinkMode;
 use tailwater_jobs::JobWriter;
@@ -12,11 +8,12 @@ use tailwater_jobs::JobWriter;
 use super::fixture::{Fixture, Format, advance, chunk};
 use super::tables::assert_fails;
 use super::{Fault, interrupt};
+use crate::workspace::Workspaces;
 
 pub(super) const FORMATS: [Format; 2] = [Format::Iceberg, Format::Delta];
 
 /// Returns an unpartitioned table.
-async fn table(format: Format, mode: SinkMode) -> Fixture {
+pub(super) async fn table(format: Format, mode: SinkMode) -> Fixture {
     let mut table = Fixture::new(format).await;
     table.spec.mode = mode;
     table.spec.partition_by = None;
@@ -74,15 +71,16 @@ async fn job_overwrites_once_when_a_stale_writer_continues_from_any_step() {
 }
 
 #[tokio::test]
-async fn merge_reads_only_the_files_whose_bounds_admit_a_key() {
+async fn merge_without_an_index_reads_only_the_files_whose_bounds_admit_a_key() {
     for format in FORMATS {
-        let table = table(format, SinkMode::Merge).await;
+        let mut table = table(format, SinkMode::Merge).await;
         table.run([1]).await.unwrap();
         let first = table.files(".parquet").remove(0);
         table.run([3]).await.unwrap();
         for file in table.files(".parquet").iter().filter(|it| **it != first) {
             std::fs::remove_file(file).unwrap();
         }
+        table.workspaces = Workspaces::new(std::env::temp_dir());
         let mut writer = table.open("orders").await.unwrap();
         let report = advance(&mut writer, 4).await.unwrap();
         assert_eq!(report.rewritten_bytes, first.metadata().unwrap().len());
@@ -92,7 +90,8 @@ async fn merge_reads_only_the_files_whose_bounds_admit_a_key() {
 
 #[tokio::test]
 async fn iceberg_deletes_replaced_files_that_no_snapshot_has() {
-    let table = table(Format::Iceberg, SinkMode::Merge).await;
+    let mut table = table(Format::Iceberg, SinkMode::Merge).await;
+    table.spec.copy_on_write = true;
     table.run([3]).await.unwrap();
     let tagged = table.files(".parquet").remove(0);
     let id = table.table().unwrap().current_snapshot_id().unwrap();
@@ -114,23 +113,6 @@ async fn iceberg_deletes_replaced_files_that_no_snapshot_has() {
 }
 
 #[tokio::test]
-async fn merge_rejects_a_table_with_delete_files() {
-    let table = table(Format::Iceberg, SinkMode::Merge).await;
-    table.run([3]).await.unwrap();
-    let path = table.files("/snap-").remove(0);
-    let list = ManifestList::parse_with_version(&std::fs::read(&path).unwrap(), FormatVersion::V2);
-    let mut manifest = list.unwrap().entries()[0].clone();
-    manifest.content = ManifestContentType::Deletes;
-    let output = FileIO::new_with_fs()
-        .new_output(path.to_str().unwrap())
-        .unwrap();
-    let mut list = ManifestListWriter::v2(output.writer().await.unwrap(), 1, None, 1);
-    list.add_manifests([manifest].into_iter()).unwrap();
-    list.close().await.unwrap();
-    assert_fails(table.run([4]).await, "is a delete file");
-}
-
-#[tokio::test]
 #[ignore = "slow; the nightly run has it"]
 async fn compaction_keeps_all_rows_after_a_kill_at_any_step() {
     for format in FORMATS {
@@ -139,8 +121,12 @@ async fn compaction_keeps_all_rows_after_a_kill_at_any_step() {
             let mut table = table(format, SinkMode::Append).await;
             table.run(1..8).await.unwrap();
             table.spec.compact = true;
-            let was_interrupted =
-                Box::pin(interrupt(Fault::Kill, step, table.run([8]), async {})).await;
+            let writer = async {
+                let mut writer = table.open("orders").await?;
+                advance(&mut writer, 8).await?;
+                writer.compact_fully().await
+            };
+            let was_interrupted = Box::pin(interrupt(Fault::Kill, step, writer, async {})).await;
             table.run([8]).await.unwrap();
             assert_eq!(
                 table.offsets(),
