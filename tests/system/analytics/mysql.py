@@ -2,11 +2,15 @@
 
 import contextlib
 import getpass
+import json
 import os
+import re
 import shutil
 import subprocess
 import tempfile
-import time
+import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pymysql
@@ -111,9 +115,7 @@ class MySql(contextlib.AbstractContextManager):
     @classmethod
     def ready(cls, flavor, **settings):
         server = cls(flavor, binlog_format="ROW", binlog_row_metadata="FULL", **settings)
-        server.sql(
-            "SET sql_log_bin = 0; GRANT SELECT, LOCK TABLES, RELOAD, PROCESS, REPLICATION SLAVE, REPLICATION CLIENT ON *.* TO cdc"
-        )
+        server.sql("SET sql_log_bin = 0; GRANT SELECT, PROCESS, REPLICATION SLAVE, REPLICATION CLIENT ON *.* TO cdc")
         return server
 
     def __exit__(self, *_):
@@ -140,21 +142,31 @@ class MySql(contextlib.AbstractContextManager):
         self.kill()
         self.start()
 
+    def connect(self, database=None):
+        socket = str(self.directory / "socket")
+        return pymysql.connect(unix_socket=socket, user="root", database=database, autocommit=True, ssl_disabled=True)
+
     def sql(self, statements, database=None):
         """Runs statements in one session, and returns the last one's rows."""
-        with (
-            pymysql.connect(
-                unix_socket=str(self.directory / "socket"),
-                user="root",
-                database=database,
-                autocommit=True,
-                ssl_disabled=True,
-            ) as connection,
-            connection.cursor() as cursor,
-        ):
+        with self.connect(database) as connection, connection.cursor() as cursor:
             for statement in statements.split("; "):
                 cursor.execute(statement)
             return list(cursor.fetchall())
+
+    def catch_up_with(self, primary):
+        """Replicates what `primary` has logged."""
+        if self.flavor == "mysql":
+            source = f"SOURCE_HOST = '127.0.0.1', SOURCE_PORT = {primary.port}, SOURCE_USER = 'root'"
+            self.sql(f"CHANGE REPLICATION SOURCE TO {source}, SOURCE_AUTO_POSITION = 1; START REPLICA")
+            [(executed,)] = primary.sql("SELECT @@global.gtid_executed")
+            assert self.sql(f"SELECT WAIT_FOR_EXECUTED_GTID_SET('{executed}', 60)") == [(0,)]
+        else:
+            source = f"MASTER_HOST = '127.0.0.1', MASTER_PORT = {primary.port}, MASTER_USER = 'root'"
+            self.sql("SET GLOBAL gtid_slave_pos = @@global.gtid_binlog_pos")
+            self.sql(f"CHANGE MASTER TO {source}, MASTER_USE_GTID = slave_pos; START REPLICA")
+            [(executed,)] = primary.sql("SELECT @@global.gtid_binlog_pos")
+            assert self.sql(f"SELECT MASTER_GTID_WAIT('{executed}', 60)") == [(0,)]
+        self.sql("STOP REPLICA; RESET REPLICA ALL")
 
     def debezium_settings(self, database):
         return {
@@ -183,13 +195,71 @@ class MySqlDatabase(Database):
     def capture(self, tables, *flags):
         super().capture(self.names(tables), *flags)
 
-    def compared(self):
-        """Waits until each table has diverged or has been compared with its checksum as of now. Returns the source's status."""
-        for _ in range(2):
-            # The first comparison to end may have begun earlier.
-            now_ms = time.time() * 1000
-            source = self.wait(lambda status: (status["source"].get("compared_ms") or 0) > now_ms)["source"]
-        return source
+    def events(self, table, waits=True):
+        """Returns the type of each marker and the operation of each change, with the row and the message."""
+        events = []
+        for message in self.messages(table) if waits else self.service.broker.consume(self.topic(table)):
+            headers = dict(message.headers() or [])
+            if marker := headers.get("__tailwater.marker"):
+                template = headers.get("__tailwater.template")
+                events.append((json.loads(marker)["type"], template and row_of(json.loads(template)), message))
+            elif message.value():
+                value = json.loads(message.value())
+                events.append((value.get("payload", value)["op"], row_of(value), message))
+        return events
+
+    def replayed(self, table, waits=True):
+        """Returns the rows that a reader of the table's topic ends with, in any order."""
+        keyed, keyless = {}, Counter()
+        for kind, row, message in self.events(table, waits):
+            if kind in ("reload-start", "t"):
+                keyed, keyless = {}, Counter()
+            elif kind == "columns":
+                marker = json.loads(dict(message.headers())["__tailwater.marker"])
+                keyed = {key: migrated(old, marker, row) for key, old in keyed.items()}
+            elif message.key() and kind == "d":
+                keyed.pop(message.key(), None)
+            elif message.key():
+                keyed[message.key()] = row
+            elif kind != "reload-end":
+                keyless[tuple(row.items())] += {"r": 1, "c": 1, "d": -1}[kind]
+        return [*keyed.values(), *map(dict, keyless.elements())]
+
+    def check_equals_topic(self, table, columns):
+        rows = Counter(tuple(row[column] for column in columns) for row in self.replayed(table))
+        assert rows == Counter(self.sql(f"SELECT {', '.join(columns)} FROM {table}"))
+
+    def wait_for_pause(self, says):
+        def is_paused(status):
+            warnings = (status["source"] or {}).get("warnings", [])
+            return any("is paused" in warning and says in warning for warning in warnings)
+
+        self.wait(is_paused)
+
+    def wait_until_none_is_paused(self):
+        self.command("status", "--wait")
+        self.wait(lambda status: not status["source"]["paused_tables"])
+        self.command("status", "--wait")
+
+    @contextlib.contextmanager
+    def writers(self, count, transaction):
+        """Runs `transaction(writer)` again and again in each of `count` sessions. None may fail."""
+
+        def write(writer):
+            with self.server.connect(self.name) as connection, connection.cursor() as cursor:
+                while not is_done.is_set():
+                    for statement in transaction(writer).split("; "):
+                        cursor.execute(statement)
+
+        is_done = threading.Event()
+        with ThreadPoolExecutor(count) as pool:
+            sessions = [pool.submit(write, writer) for writer in range(count)]
+            try:
+                yield
+            finally:
+                is_done.set()
+        for session in sessions:
+            session.result()
 
     def create_types(self, types=TYPES):
         self.sql(f"CREATE TABLE types (id int AUTO_INCREMENT PRIMARY KEY, {', '.join(f'`{it}` {it}' for it in types)})")
@@ -200,8 +270,40 @@ class MySqlDatabase(Database):
             self.sql(f"SET sql_mode = ''; INSERT INTO types VALUES (NULL, {', '.join(map(str, row))})")
 
 
+def numbers(count):
+    """Returns a table whose column `i` has the numbers from 0 to `count` - 1."""
+    digits = "(" + " UNION ALL ".join(f"SELECT {digit} d" for digit in range(10)) + ")"
+    places = range(len(str(count - 1)))
+    total = " + ".join(f"d{place}.d * {10**place}" for place in places)
+    tables = ", ".join(f"{digits} d{place}" for place in places)
+    return f"(SELECT {total} i FROM {tables} HAVING i < {count}) numbers"
+
+
+def row_of(value):
+    """Returns the row after a change or else before it. Times get the same form at every precision."""
+    payload = value.get("payload", value)
+    row = payload["after"] or payload["before"]
+    for field in value["schema"]["fields"][0]["fields"] if row and "schema" in value else []:
+        name = field["field"]
+        if row[name] is not None and field.get("name") == "io.debezium.time.Timestamp":
+            row[name] *= 1000
+        elif row[name] is not None and field.get("name") == "io.debezium.time.ZonedTimestamp":
+            row[name] = re.sub(r"\.0+Z", "Z", row[name])
+    return row
+
+
+def migrated(row, marker, template):
+    """Applies a `columns` marker to a row."""
+    renamed, dropped = marker.get("renamed", {}), marker.get("dropped", [])
+    kept = {renamed.get(name, name): value for name, value in row.items() if name not in dropped}
+    return dict.fromkeys(template) | kept | {name: template[name] for name in marker.get("filled", [])}
+
+
 def summary(database, table="t"):
-    return " ".join(f"{op}{row['id'] if row else ''}" for op, row in database.changes(table))
+    """Describes a topic as in `r1 ( r1 c2 )`, where the parentheses are a reload. It omits `columns` markers."""
+    symbols = {"reload-start": "(", "reload-end": ")"}
+    events = (event for event in database.events(table) if event[0] != "columns")
+    return " ".join(symbols.get(kind) or f"{kind}{row['id'] if row else ''}" for kind, row, _ in events)
 
 
 def prepare(database, xid, statements):

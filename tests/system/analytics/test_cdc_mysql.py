@@ -3,22 +3,22 @@
 import json
 import os
 import random
-import re
 import signal
-import threading
-import time
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from system.analytics.captures import comparable
-from system.analytics.mysql import TYPES, MySql, MySqlDatabase, prepare, summary
+from system.analytics.mysql import TYPES, MySql, MySqlDatabase, numbers, prepare, summary
 from system.analytics.pipelines import written
 from system.analytics.postgres import debezium
 from system.analytics.processors import signal_workers
 from system.harness.waiting import wait_until
 
 pytestmark = pytest.mark.brokers("standalone")
+# Each of these servers shows in another way which transactions a query sees.
+with_and_without_gtids = pytest.mark.parametrize("server", ["mysql", "mariadb", "mysql-without-gtids"], indirect=True)
 
 
 @pytest.fixture(scope="module")
@@ -30,13 +30,22 @@ def service(new_service, lakehouse):
 
 @pytest.fixture(scope="module", params=["mysql", "mariadb"])
 def server(request):
-    with MySql.ready(request.param) as server:
+    flavor = request.param.split("-")[0]
+    settings = {"plugin_load_add": "semisync_source.so"} if flavor == "mysql" else {}
+    if request.param.endswith("without-gtids"):
+        settings["gtid_mode"] = "OFF"
+    with MySql.ready(flavor, **settings) as server:
         yield server
 
 
 @pytest.fixture
 def database(server, service, cli, cleanup):
     return MySqlDatabase(server, service, cli, cleanup)
+
+
+def stop_reading(database):
+    database.command("pause")
+    wait_until("the log is not being read", lambda: "Binlog Dump" not in str(database.sql("SHOW PROCESSLIST")))
 
 
 def test_log_and_snapshot_give_the_same_values_over_tls(server, service, database):
@@ -82,18 +91,10 @@ def test_log_and_snapshot_give_the_same_values_over_tls(server, service, databas
     )
     database.post(database.names("types"), password_secret=None).rejected(40002, "Access denied")
     database.url = database.url.replace("127.0.0.1", "localhost")
-    database.capture(
-        "types",
-        "--ca-secret",
-        "ca",
-        "--text-columns",
-        database.names("types.bigint unsigned,types.date"),
-        "--verify-interval",
-        "1s",
-    )
+    database.capture("types", "--ca-secret", "ca", "--text-columns", database.names("types.bigint unsigned,types.date"))
     database.sql("DELETE FROM types")
     rows = [row | {"json": json.loads(row["json"] or "0")} for _, row in database.changes("types")]
-    assert rows[:3] == rows[3:] and not database.compared()["diverged_tables"]
+    assert rows[:3] == rows[3:]
     assert len({json.dumps(json.loads(it.value())["schema"]) for it in database.messages("types") if it.value()}) == 1
     expected = {
         "time(2)": -1_250_000,
@@ -118,7 +119,8 @@ def test_follows_columns_partitions_and_new_tables(database):
     )
     source = database.wait(bool)["source"]
     assert source["retained_bytes"] > source["unread_bytes"] > 500
-    database.command("alter", "--tables", database.names("t,p"), "--auto-snapshot")
+
+    database.command("alter", "--tables", database.names("t,p"))
     database.command("resume")
     assert database.changes("t") == [
         ("r", {"id": 1, "a": "x"}),
@@ -127,37 +129,321 @@ def test_follows_columns_partitions_and_new_tables(database):
         ("c", {"id": 2, "b": 5}),
         ("t", None),
     ]
-    database.sql(
-        "UPDATE p SET id = 10 WHERE id = 2; ALTER TABLE p DROP PARTITION low; INSERT INTO t VALUES (3, 3); ALTER TABLE t ADD c int DEFAULT 7"
-    )
-    assert summary(database, "p") == "r1 r2 d2 c10 t r10"
-    assert database.changes("t")[5:] == [("c", {"id": 3, "b": 3}), ("r", {"id": 3, "b": 3, "c": 7})]
+
+    database.sql("UPDATE p SET id = 10 WHERE id = 2; ALTER TABLE p DROP PARTITION low; INSERT INTO t VALUES (3, 3)")
+    assert summary(database, "p") == "r1 r2 d2 c10 ( r10 )"
+    assert summary(database) == "r1 u1 d1 c2 t c3"
 
 
-def test_continues_inside_a_snapshot_and_a_compressed_transaction(server, database):
+MIGRATED_COLUMNS = "id int AUTO_INCREMENT PRIMARY KEY, name varchar(50), code char(3), n int unsigned, price decimal(10,2), born date, created datetime, seen timestamp NULL, state enum('new','done'), KEY by_name (name)"
+MIGRATED_ROW = "'é ', 'a', 7, 1.25, '2001-02-03', '2026-01-02 03:04:05', '2026-01-02 03:04:05', 'done'"
+# `$` stands for the table.
+KEEPING_MIGRATIONS = [
+    "ALTER TABLE $ ADD `flag` tinyint(1) DEFAULT FALSE NOT NULL",
+    "ALTER TABLE $ ADD COLUMN `flag` bool DEFAULT b'1' NOT NULL; ALTER TABLE $ ALTER COLUMN `flag` DROP DEFAULT",
+    "ALTER TABLE $ ADD a int NOT NULL, ADD b varchar(9) NOT NULL, ADD c enum('x','y') NOT NULL, ADD d bit(1) DEFAULT 1",
+    "ALTER TABLE $ ADD a decimal(6,2) DEFAULT '1.5' FIRST, ADD b double precision DEFAULT 0.1, ADD c float DEFAULT 3",
+    "ALTER TABLE $ ADD a varchar(9) DEFAULT 'it''s é' AFTER id, ADD b longtext DEFAULT ('x') NOT NULL, ADD c varbinary(3) DEFAULT 'a'",
+    "ALTER TABLE $ ADD a date DEFAULT '2026-01-02', ADD b datetime(6) DEFAULT '2026-01-02 03:04:05.5', ADD c time DEFAULT '01:02:03'",
+    "ALTER TABLE $ ADD (a json, b timestamp(3) NULL, c blob, d set('x'), e year, f point, g numeric, h float(30))",
+    "ALTER TABLE $ ADD COLUMN `user_id` int NULL , ADD CONSTRAINT $_fk FOREIGN KEY (`user_id`) REFERENCES `other`(`id`)",
+    "ALTER TABLE $ RENAME COLUMN `name` TO `title`",
+    "ALTER TABLE $ CHANGE `name` `title` varchar(80) DEFAULT NULL",
+    "ALTER TABLE $ RENAME COLUMN name TO code, RENAME COLUMN code TO name",
+    "ALTER TABLE $ MODIFY NAME varchar(50)",
+    "ALTER TABLE $ DROP COLUMN `code`",
+    "ALTER TABLE $ DROP n; ALTER TABLE $ ADD n int",
+    "ALTER TABLE $ CHANGE `born` `born` date DEFAULT NULL COMMENT 'Date of birth'",
+    "ALTER TABLE $ COMMENT 'People'",
+    "ALTER TABLE $ MODIFY `name` varchar(255) NOT NULL",
+    "ALTER TABLE $ MODIFY name longtext, DROP INDEX by_name, MODIFY code varchar(9)",
+    "ALTER TABLE $ MODIFY n bigint, MODIFY price numeric(12, 2)",
+    "ALTER TABLE $ MODIFY created datetime(6), MODIFY seen timestamp(6) NULL",
+    "ALTER TABLE $ MODIFY state enum('new','open','done')",
+    "ALTER TABLE $ MODIFY id int NOT NULL AUTO_INCREMENT COMMENT 'key'",
+    "ALTER TABLE $ CONVERT TO CHARACTER SET latin1; ALTER TABLE $ CONVERT TO CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
+    "ALTER TABLE $ ALTER n SET DEFAULT 1, ADD CONSTRAINT $_check CHECK (n > 0), RENAME INDEX by_name TO i",
+    "CREATE INDEX i ON $ (n, born); DROP INDEX i ON $; OPTIMIZE TABLE $; ANALYZE TABLE $",
+    "ALTER TABLE $ ENGINE = InnoDB, ALGORITHM = COPY; ALTER TABLE $ AUTO_INCREMENT = 50",
+    "ALTER TABLE $ PARTITION BY HASH (id) PARTITIONS 3; ALTER TABLE $ COALESCE PARTITION 1; ALTER TABLE $ REMOVE PARTITIONING",
+    "create /* gh-ost */ table _$_gho like $; alter /* gh-ost */ table _$_gho ADD a int NOT NULL DEFAULT 7; insert /* gh-ost */ ignore into _$_gho select *, 7 from $; rename /* gh-ost */ table $ to _$_del, _$_gho to $",
+]
+RELOADING_MIGRATIONS = [
+    "ALTER TABLE $ MODIFY id bigint AUTO_INCREMENT",
+    "ALTER TABLE $ RENAME COLUMN id TO key_id",
+    "ALTER TABLE $ DROP PRIMARY KEY, ADD PRIMARY KEY (id, code)",
+    "ALTER TABLE $ ADD at datetime(6) DEFAULT CURRENT_TIMESTAMP(6) NOT NULL",
+    "ALTER TABLE $ ADD twice int AS (n * 2) STORED",
+    "ALTER TABLE $ MODIFY price decimal(10,1)",
+    "ALTER TABLE $ MODIFY n varchar(20), MODIFY born datetime",
+    "ALTER TABLE $ MODIFY name char(50)",
+    "ALTER TABLE $ PARTITION BY RANGE (id) (PARTITION old VALUES LESS THAN (2), PARTITION rest VALUES LESS THAN MAXVALUE); ALTER TABLE $ DROP PARTITION old",
+    "CREATE TABLE _$_new LIKE $; INSERT INTO _$_new SELECT * FROM $ WHERE id > 1; RENAME TABLE $ TO _$_old, _$_new TO $",
+    "RENAME TABLE $ TO $_old; CREATE TABLE $ LIKE $_old",
+]
+
+
+def test_ordinary_migrations_need_no_operator_and_reload_only_what_they_change(database):
+    def contents():
+        database.wait_until_none_is_paused()
+        rows = {text: database.replayed(table, waits=False) for table, text in tables.items()}
+        return {text: sorted(json.dumps(row, sort_keys=True) for row in rows[text]) for text in rows}
+
+    def is_reloaded(table):
+        return any(kind == "reload-end" for kind, *_ in database.events(table, waits=False))
+
+    tables = {f"t{index}": text for index, text in enumerate(KEEPING_MIGRATIONS + RELOADING_MIGRATIONS)}
+    database.sql("CREATE TABLE other (id int PRIMARY KEY)")
+    for table in tables:
+        database.sql(f"CREATE TABLE {table} ({MIGRATED_COLUMNS})")
+        database.sql(f"INSERT INTO {table} VALUES (1, {MIGRATED_ROW}), (2, {MIGRATED_ROW}), (3, {MIGRATED_ROW})")
+    database.capture(",".join(tables))
+
+    for table, migration in tables.items():
+        database.sql(migration.replace("$", table) + f"; UPDATE {table} SET price = 9 LIMIT 1")
+    migrated = contents()
+    assert [text for table, text in tables.items() if is_reloaded(table)] == RELOADING_MIGRATIONS
+
+    # A new snapshot shows what the tables really hold.
+    database.command("snapshot", "--all")
+    assert contents() == migrated and all(map(is_reloaded, tables))
+
+
+@pytest.mark.slow
+def test_pt_online_schema_change_reloads_only_if_it_may_drop_rows(server, database):
+    def migrate(clause):
+        source = f"S={server.directory}/socket,u=root,D={database.name},t=t"
+        options = ["--execute", "--recursion-method=none", "--no-version-check", "--no-check-unique-key-change"]
+        subprocess.run(["pt-online-schema-change", *options, "--alter", clause, source], check=True)
+
+    def reloads():
+        return [kind for kind, *_ in database.events("t")].count("reload-end")
+
+    database.sql(f"CREATE TABLE t (id int PRIMARY KEY, n int, old int) SELECT i id, i % 9 n FROM {numbers(3000)}")
+    database.capture("*")
+    with database.writers(1, lambda _: f"UPDATE t SET n = n + 1 WHERE id = {random.randrange(3000)}; DO SLEEP(0.02)"):
+        migrate("ADD flag boolean NOT NULL DEFAULT true, MODIFY n bigint, DROP old")
+        migrate("ENGINE=InnoDB")
+    database.check_equals_topic("t", ["id", "n", "flag"])
+    assert reloads() == 0
+
+    migrate("ADD UNIQUE (n)")
+    database.check_equals_topic("t", ["id", "n", "flag"])
+    assert reloads() == 1 and not database.wait(bool)["source"]["diverged_tables"]
+
+
+def test_chunks_have_each_row_once_whatever_the_key(server, database):
+    count = 1100
+    # The definition of each table, and its columns' values for the number `i`.
+    keys = {
+        "unsigned": ("a bigint unsigned, PRIMARY KEY (a)", "18446744073709551615 - i"),
+        "composite": ("a int, b varchar(9), c int, PRIMARY KEY (b, a DESC, c)", "i % 7 - 3, concat('k', i % 2), i"),
+        "folded": ("a varchar(20) PRIMARY KEY", "concat(elt(1 + i % 5, 'a', 'B', 'é', '😀', ''''), i)"),
+        "exact": ("a varchar(20) COLLATE utf8mb4_bin PRIMARY KEY", "concat(elt(1 + i % 2, 'a', 'A'), i DIV 2)"),
+        "swedish": ("a char(9) CHARSET latin1 PRIMARY KEY", "concat(elt(1 + i % 4, 'z', 'å', 'ü', 'ä'), i)"),
+        "wide": ("a varchar(9) CHARSET utf16 PRIMARY KEY", "concat('é', i)"),
+        "bytes": ("a binary(16) PRIMARY KEY", "unhex(left(sha2(i, 256), 32))"),
+        "prefix": ("a text, PRIMARY KEY (a(40))", "sha2(i, 256)"),
+        "labels": ("a enum('z','2','a','1'), b int, PRIMARY KEY (a, b)", "1 + i % 4, i"),
+        "flags": ("a set('z','a'), b bit(12), c year, PRIMARY KEY (a, c, b)", "i % 4, i, 1990 + i % 3"),
+        "decimals": ("a decimal(40,25) PRIMARY KEY", "1 + i * 0.0000000000000000000000001"),
+        "floats": ("a float, b double, PRIMARY KEY (a, b)", "i % 3 / 10, i / 3e0"),
+        "times": (
+            "a time(3), b timestamp(6), PRIMARY KEY (a, b)",
+            "sec_to_time(i % 3 - 2.5), '2026-01-01' + INTERVAL i MICROSECOND",
+        ),
+        "promoted": ("a int NOT NULL, b int, UNIQUE (b), UNIQUE by_a (a)", "-i, NULL"),
+    }
+    if server.flavor == "mariadb":
+        keys["uuids"] = ("a uuid PRIMARY KEY", "insert(insert(md5(i), 13, 1, '1'), 17, 1, '8')")
+    for table, (columns, values) in keys.items():
+        database.sql(f"CREATE TABLE `{table}` ({columns}); INSERT INTO `{table}` SELECT {values} FROM {numbers(count)}")
+
+    database.capture("*", "--encoding", "schemaless-json", "--text-columns", database.names("unsigned.a"))
+    for table in keys:
+        written_keys = [message.key() for *_, message in database.events(table, waits=False)]
+        assert len(written_keys) == len(set(written_keys)) == count, table
+
+
+@pytest.mark.slow
+@with_and_without_gtids
+def test_snapshots_run_among_overlapping_writers_without_locks(database):
+    def transaction(writer):
+        row = random.randrange(2000) * 8 + writer
+        change = random.choice(
+            [
+                f"UPDATE t SET n = n + 1 WHERE id = {row}",
+                f"UPDATE IGNORE t SET id = {(row + 8000) % 16000} WHERE id = {row}",
+                f"DELETE FROM t WHERE id = {row}",
+                f"INSERT INTO t VALUES ({row}, -1) ON DUPLICATE KEY UPDATE n = -1",
+            ]
+        )
+        isolation = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
+        return f"{isolation}; BEGIN; {change}; INSERT INTO log VALUES ({writer}); DO SLEEP(0.03); COMMIT"
+
+    database.sql(f"CREATE TABLE t (id int PRIMARY KEY, n int) SELECT i id, 0 n FROM {numbers(16000)}")
+    database.sql(f"CREATE TABLE log (id int) SELECT i % 8 id FROM {numbers(3000)}")
+    count_locks = "SHOW GLOBAL STATUS WHERE variable_name IN ('Com_flush', 'Com_lock_tables')"
+    locks = database.sql(count_locks)
+
+    with database.writers(8, transaction):
+        database.capture("t,log", "--encoding", "schemaless-json")
+    database.check_equals_topic("t", ["id", "n"])
+    database.check_equals_topic("log", ["id"])
+
+    with database.writers(8, transaction):
+        database.command("snapshot", "--all")
+        database.command("status", "--wait")
+    database.check_equals_topic("t", ["id", "n"])
+    database.check_equals_topic("log", ["id"])
+    assert database.sql(count_locks) == locks
+
+
+@pytest.mark.slow
+@with_and_without_gtids
+@pytest.mark.parametrize("is_xa", [False, True], ids=["plain", "xa"])
+def test_snapshot_waits_for_a_change_that_is_logged_but_not_visible(server, database, is_xa):
+    prefix = "rpl_semi_sync_source" if server.flavor == "mysql" else "rpl_semi_sync_master"
+    update = "UPDATE t SET n = 2"
+    database.sql("CREATE TABLE t (id int PRIMARY KEY, n int); INSERT INTO t VALUES (1, 1); CREATE TABLE u LIKE t")
+    database.capture("u")
+    if is_xa:
+        prepare(database, "late", update)
+
+    # No replica ever acknowledges the transaction, so the server does not commit it.
     database.sql(
-        "CREATE TABLE t (id int PRIMARY KEY, s longtext, day date NOT NULL DEFAULT '2026-01-01'); SET sql_mode = ''; INSERT INTO t (id, day) VALUES (1, DEFAULT), (2, 0)"
+        f"SET GLOBAL {prefix}_wait_point = AFTER_SYNC, GLOBAL {prefix}_timeout = 600000, GLOBAL {prefix}_enabled = 1"
     )
-    database.post(database.names("t")).ok(201)
-    database.wait_for_failure("id=2: column day has the value 0000-00-00")
-    database.sql("DELETE FROM t WHERE id = 1")
-    database.command("alter", "--text-columns", database.names("t.day"))
-    assert summary(database) == "r1 d1 r2" and "deleted with sql_log_bin=0" in database.warnings()
-    database.command("alter", "--verify-interval", "1s")
-    assert not database.compared()["diverged_tables"] and "interrupted" not in database.warnings()
-    assert "interrupted" in database.wait(bool)["warning"]
-    compress = (
-        "SET binlog_transaction_compression = 1"
-        if server.flavor == "mysql"
-        else "SET GLOBAL log_bin_compress = 1, GLOBAL log_bin_compress_min_len = 10"
-    )
+    with ThreadPoolExecutor() as pool:
+        try:
+            pool.submit(database.sql, "XA COMMIT 'late'" if is_xa else update)
+            wait_until("the commit waits", lambda: "semi-sync ACK" in str(database.sql("SHOW PROCESSLIST")))
+            database.command("status", "--wait")
+            database.command("alter", "--tables", database.names("t,u"))
+            database.wait(lambda status: status["records_written"] or "not committed yet" in str(status["source"]))
+        finally:
+            database.sql(f"SET GLOBAL {prefix}_enabled = 0")
+    database.check_equals_topic("t", ["id", "n"])
+
+
+@pytest.mark.slow
+def test_snapshot_resumes_at_its_chunk_while_other_tables_flow(service, database):
+    count = 100_000
+    database.sql(f"CREATE TABLE t (id int PRIMARY KEY) SELECT i id FROM {numbers(count)}; CREATE TABLE u LIKE t")
+    database.post(database.names("t"), database.names("u"), encoding="schemaless-json").ok(201)
+    database.wait(lambda status: status["records_written"] > 2000)
+    signal_workers(service, signal.SIGKILL)
+    database.sql("INSERT INTO u VALUES (1)")
+
+    rows = database.messages("t")
+    assert len(rows) == len({message.key() for message in rows}) == count
+    assert summary(database, "u") == "c1" and database.messages("u")[-1].timestamp() < rows[-1].timestamp()
+
+
+@pytest.mark.slow
+def test_scan_of_a_table_without_a_key_yields_to_a_migration(database):
+    database.sql(f"CREATE TABLE t SELECT i FROM {numbers(1_000_000)}")
+    database.post(database.names("t"), encoding="schemaless-json").ok(201)
+    database.wait(lambda status: status["records_written"])
+    database.sql("TRUNCATE t; INSERT INTO t VALUES (1)")
+    database.check_equals_topic("t", ["i"])
+    assert database.wait(bool)["records_written"] < 1_000_000
+
+
+def test_bad_row_pauses_only_its_table_until_it_is_corrected(broker, database):
     database.sql(
-        f"{compress}; INSERT INTO t (id, s) VALUES (3, ''), (4, REPEAT('x', 2000000)), (5, ''); UPDATE t SET s = 'x' WHERE id = 5; TRUNCATE TABLE t"
+        "CREATE TABLE t (id int PRIMARY KEY, s longtext, day date NOT NULL DEFAULT '2026-01-01'); CREATE TABLE u LIKE t; SET sql_mode = ''; INSERT INTO t (id, day) VALUES (1, DEFAULT), (2, 0)"
     )
-    database.wait_for_failure("max.message.bytes")
-    server.restart()
-    database.command("alter", "--on-error", "skip")
-    assert summary(database) == "r1 d1 r2 c3 c5 u5 t"
+    broker.topic(name=database.topic("t"))
+    database.post(database.names("t"), database.names("u")).ok(201)
+    database.wait_for_pause("id=2: column day has the value 0000-00-00")
+    database.command("status", "--wait")
+    database.sql("DELETE FROM t WHERE id = 1; INSERT INTO u (id) VALUES (1)")
+    assert (summary(database), summary(database, "u")) == ("r1", "c1")
+
+    database.sql("UPDATE t SET day = DEFAULT")
+    assert summary(database) == "r1 ( r2 )"
+
+    database.sql("INSERT INTO t (id, s) VALUES (3, ''), (4, REPEAT('x', 2000000)), (5, '')")
+    database.wait_for_pause("max.message.bytes")
+    database.sql("UPDATE t SET s = '' WHERE id = 4")
+    assert summary(database) == "r1 ( r2 ) c3 ( r2 r3 r4 r5 )"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "accident, says, remedy",
+    [
+        ("SET binlog_row_image = MINIMAL; UPDATE t SET n = 2", "binlog_row_image", None),
+        ("SET binlog_format = STATEMENT; UPDATE t SET n = 2", "binlog_format", None),
+        (
+            "SET GLOBAL binlog_row_metadata = MINIMAL; UPDATE t SET n = 2; SET GLOBAL binlog_row_metadata = FULL",
+            "binlog_row_metadata",
+            None,
+        ),
+        ("DROP TABLE t", "dropped", "CREATE TABLE t (id int PRIMARY KEY) SELECT 5 id, 5 n"),
+        ("ALTER TABLE t ADD s text CHARSET big5; UPDATE t SET n = 2", "character set", "ALTER TABLE t DROP s"),
+        ("ALTER TABLE t ENGINE = MyISAM", "MyISAM", "UPDATE t SET n = 2; ALTER TABLE t ENGINE = InnoDB"),
+    ],
+    ids=["image", "statement", "metadata", "drop", "type", "engine"],
+)
+def test_problem_pauses_only_its_table_which_then_catches_up(database, accident, says, remedy):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY, n int); CREATE TABLE u LIKE t; INSERT INTO t VALUES (1, 1)")
+    database.capture("t,u")
+    database.sql(accident)
+    database.sql("INSERT INTO u VALUES (1, 1)")
+    assert summary(database, "u") == "c1"
+
+    if remedy:
+        database.wait_for_pause(says)
+        database.sql(remedy)
+    else:
+        database.wait(lambda status: says in (status["warning"] or ""))
+    database.wait_until_none_is_paused()
+    database.check_equals_topic("t", ["id", "n"])
+
+
+def test_patterns_follow_tables_that_are_created_and_dropped(database):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE secret LIKE t; CREATE VIEW v AS SELECT 1")
+    database.capture("*", "--exclude-tables", database.names("secret"))
+    assert [kind for kind, *_ in database.events("t")] == ["columns"]
+
+    database.sql("CREATE TABLE late (id int PRIMARY KEY) SELECT 1 id; RENAME TABLE t TO renamed")
+    assert summary(database, "late") == "r1"
+    database.sql("INSERT INTO renamed VALUES (2); DROP TABLE late")
+    assert summary(database, "renamed") == "c2"
+    database.wait(lambda status: not status["source"]["diverged_tables"])
+
+    database.sql("CREATE TABLE late (id int PRIMARY KEY) SELECT 3 id")
+    assert summary(database, "late") == "r1 ( r3 )"
+    topics = [topic for topic in database.service.broker.admin.list_topics().topics if topic.startswith(database.name)]
+    assert sorted(topics) == [database.topic(table) for table in ("late", "renamed", "t")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["compressed", "two-phases", "one-phase"])
+def test_continues_inside_a_large_transaction(server, service, database, cleanup, kind):
+    count = 20_000
+    database.sql("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE padding (s longtext)")
+    database.capture("t", "--encoding", "schemaless-json")
+    if server.flavor == "mysql":
+        compress = "SET binlog_transaction_compression = 1"
+    else:
+        compress = f"SET GLOBAL log_bin_compress = {int(kind == 'compressed')}"
+        cleanup.callback(database.sql, "SET GLOBAL log_bin_compress = 0")
+
+    # The padding exceeds the memory for prepared XA transactions.
+    padding = "INSERT INTO padding VALUES (REPEAT('x', 1000000)); " * 20
+    changes = f"{padding}INSERT INTO t SELECT i FROM {numbers(count)}"
+    transaction = {
+        "compressed": f"BEGIN; {changes}; COMMIT",
+        "two-phases": f"XA START 'x'; {changes}; XA END 'x'; XA PREPARE 'x'; XA COMMIT 'x'",
+        "one-phase": f"XA START 'x'; {changes}; XA END 'x'; XA COMMIT 'x' ONE PHASE",
+    }
+    database.sql(f"{compress}; {transaction[kind]}")
+    database.wait(lambda status: status["records_written"])
+    signal_workers(service, signal.SIGKILL)
+    assert sorted((op, row["id"]) for op, row in database.changes("t")) == [("c", row) for row in range(count)]
 
 
 @pytest.mark.slow
@@ -170,12 +456,12 @@ def test_continues_inside_a_snapshot_and_a_compressed_transaction(server, databa
         ),
         ("XA START 'x'; INSERT INTO t VALUES (2); XA END 'x'; XA PREPARE 'x'; XA ROLLBACK 'x'", "r1"),
         ("BEGIN; INSERT INTO t VALUES (2); SAVEPOINT s; INSERT INTO t VALUES (3); ROLLBACK TO s; COMMIT", "r1 c2"),
-        ("CREATE TABLE new (id int PRIMARY KEY) SELECT 2 id; RENAME TABLE t TO old, new TO t", "r1 t r2"),
+        ("CREATE TABLE new (id int PRIMARY KEY) SELECT 2 id; RENAME TABLE t TO old, new TO t", "r1 ( r2 )"),
         (
             "SET GLOBAL binlog_checksum = NONE; INSERT INTO t VALUES (2); SET GLOBAL binlog_checksum = CRC32; INSERT INTO t VALUES (3)",
             "r1 c2 c3",
         ),
-        ("SET binlog_format = STATEMENT; CREATE TEMPORARY TABLE t (id int); TRUNCATE t", "r1 t r1"),
+        ("SET binlog_format = STATEMENT; CREATE TEMPORARY TABLE t (id int); TRUNCATE t", "r1 ( r1 )"),
         (
             "CREATE TEMPORARY TABLE u (id int); INSERT INTO u VALUES (2); INSERT INTO t SELECT id FROM u; TRUNCATE t",
             "r1 c2 t",
@@ -185,43 +471,25 @@ def test_continues_inside_a_snapshot_and_a_compressed_transaction(server, databa
 )
 def test_topic_ends_equal_to_the_table(database, statements, expected):
     database.sql("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
-    database.capture("t", "--auto-snapshot", "--verify-interval", "1s")
+    database.capture("t")
     database.sql(statements)
-    assert not database.compared()["diverged_tables"] and summary(database) == expected
+    assert summary(database) == expected
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "accident, says",
-    [
-        ("FLUSH LOGS", "has been purged"),
-        ("SET binlog_row_image = MINIMAL; UPDATE t SET n = 2", "binlog_row_image"),
-        ("SET binlog_format = STATEMENT; UPDATE t SET n = 2", "binlog_format"),
-        (
-            "SET GLOBAL binlog_row_metadata = MINIMAL; UPDATE t SET n = 2; SET GLOBAL binlog_row_metadata = FULL",
-            "binlog_row_metadata",
-        ),
-        ("ALTER TABLE t CHANGE id ID int; UPDATE t SET n = 2; ALTER TABLE t CHANGE ID id int", "key of table"),
-        ("DROP TABLE t; CREATE TABLE t (id int PRIMARY KEY) SELECT 1 id", "dropped"),
-        ("ALTER TABLE t DROP PRIMARY KEY, ADD PRIMARY KEY (n)", "key of table"),
-    ],
-    ids=lambda it: it.split()[-1],
-)
-def test_gap_stops_it_until_a_new_snapshot(database, accident, says):
-    database.sql("CREATE TABLE t (id int PRIMARY KEY, n int)")
-    database.capture("t", "--auto-snapshot")
-    database.command("pause")
-    wait_until("the log is not being read", lambda: "Binlog Dump" not in str(database.sql("SHOW PROCESSLIST")))
-    database.sql(f"INSERT INTO t VALUES (1, 1); {accident}")
-    if "purged" in says:
-        wait_until(
-            "one file is left",
-            lambda: len(database.sql("PURGE BINARY LOGS BEFORE '2037-01-01'; SHOW BINARY LOGS")) == 1,
-        )
+@with_and_without_gtids
+def test_purged_log_stops_it_until_a_new_snapshot(database):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY)")
+    database.capture("t")
+    stop_reading(database)
+    database.sql("INSERT INTO t VALUES (1); FLUSH LOGS")
+    wait_until(
+        "one file is left", lambda: len(database.sql("PURGE BINARY LOGS BEFORE '2037-01-01'; SHOW BINARY LOGS")) == 1
+    )
     database.command("resume")
-    database.wait_for_failure(says)
+    database.wait_for_failure("has been purged")
     database.command("snapshot", "--all")
-    assert summary(database).endswith("t r1")
+    assert summary(database) == "( r1 )"
 
 
 @pytest.mark.slow
@@ -246,47 +514,57 @@ def test_creation_prints_the_statements_that_fix_the_server(service, cli, cleanu
         ]
         for statement in cli.text(*create, status=1, says="is not ready").splitlines():
             server.sql(statement.split(";")[0])
-        if flavor == "mysql":
-            assert "LOCK TABLES" in str(server.sql("SHOW GRANTS FOR cdc"))
-            assert "GRANT RELOAD" in cli.text(*create, "--global-lock", status=1, says="is not ready")
+        assert ("PROCESS" in str(server.sql("SHOW GRANTS FOR cdc"))) == (flavor == "mysql")
         cli.run(*create, status=1, says="--ignore-cascades")
         cli.run(*create, "--ignore-cascades")
         database.sql("INSERT INTO u VALUES (1); INSERT INTO t VALUES (1)")
         assert summary(database) == "c1"
-        database.sql("ALTER TABLE t ADD n int DEFAULT 7")
-        assert summary(database) == "c1 r1"
-        database.command("pause")
-        wait_until("the log is not being read", lambda: "Binlog Dump" not in str(database.sql("SHOW PROCESSLIST")))
+        database.sql("ALTER TABLE t ADD n int AS (id * 2)")
+        assert summary(database) == "c1 ( r1 )"
+        stop_reading(database)
         database.sql(
             f"RESET {'BINARY LOGS AND GTIDS' if flavor == 'mysql' else 'MASTER'}; CREATE TABLE padding SELECT REPEAT('x', 100000) s"
         )
         database.command("resume")
-        database.wait_for_failure("has been reset")
+        database.wait_for_failure("without a gap")
 
 
 @pytest.mark.slow
-def test_continues_on_a_promoted_replica(service, cli, cleanup):
-    with MySql.ready("mysql") as primary, MySql.ready("mysql") as replica:
-        database = MySqlDatabase(primary, service, cli, cleanup)
-        database.sql(
-            "CREATE TABLE t (id int PRIMARY KEY, up int, FOREIGN KEY (up) REFERENCES t (id) ON DELETE CASCADE); FLUSH LOGS"
-        )
-        database.capture("t")
-        database.sql("SET gtid_next = 'AUTOMATIC:tag'; INSERT INTO t VALUES (1, NULL)")
-        prepare(database, "x", "INSERT INTO t VALUES (3, NULL)")
-        assert summary(database) == "c1"
-        database.command("alter", "--mysql", f"mysql://cdc@127.0.0.1:{primary.port}?sslmode=require")
-        database.command("pause")
-        [(executed,)] = database.sql("INSERT INTO t VALUES (2, 1); SELECT @@global.gtid_executed")
-        replica.sql(
-            f"CHANGE REPLICATION SOURCE TO SOURCE_HOST = '127.0.0.1', SOURCE_PORT = {primary.port}, SOURCE_USER = 'root', SOURCE_AUTO_POSITION = 1; START REPLICA"
-        )
-        assert replica.sql(f"SELECT WAIT_FOR_EXECUTED_GTID_SET('{executed}', 60)") == [(0,)]
-        primary.kill()
-        replica.sql("DELETE FROM t WHERE id = 1; XA COMMIT 'x'", database.name)
-        database.command("alter", "--mysql", f"mysql://cdc@127.0.0.1:{replica.port}")
-        database.command("resume")
-        assert sorted(summary(database).split()) == ["c1", "c2", "c3", "d1", "d2"]
+@pytest.mark.parametrize("flavor", ["mysql", "mariadb"])
+def test_continues_on_a_promoted_replica(service, cli, cleanup, flavor):
+    first, second = (cleanup.enter_context(MySql.ready(flavor)) for _ in range(2))
+    second.sql("SET GLOBAL read_only = 1")
+    database = MySqlDatabase(first, service, cli, cleanup)
+    database.url = f"mysql://cdc@127.0.0.1:{second.port},127.0.0.1:{first.port}"
+    database.sql("CREATE TABLE t (id int PRIMARY KEY); FLUSH LOGS")
+    database.capture("t")
+    other_sequence = "SET gtid_next = 'AUTOMATIC:tag'" if flavor == "mysql" else "SET gtid_domain_id = 5"
+    database.sql(f"{other_sequence}; INSERT INTO t VALUES (1)")
+    prepare(database, "x", "INSERT INTO t VALUES (4)")
+    assert summary(database) == "c1"
+
+    # In a switchover, the old primary stays reachable.
+    database.sql("INSERT INTO t VALUES (2); SET GLOBAL read_only = 1")
+    second.catch_up_with(first)
+    database.server = second
+    database.sql("SET GLOBAL read_only = 0; INSERT INTO t VALUES (3); XA COMMIT 'x'")
+    database.wait(lambda status: status["records_written"] == 4)
+
+    # In a failover, the job finds the last changes only on the replica.
+    database.command("pause")
+    database.wait(lambda status: status["state"] == "paused")
+    database.sql("DELETE FROM t WHERE id = 1")
+    first.catch_up_with(second)
+    second.kill()
+    database.server = first
+    database.sql("SET GLOBAL read_only = 0; INSERT INTO t VALUES (5)")
+    database.command("resume")
+    assert summary(database) == "c1 c2 c3 c4 d1 c5"
+
+    # The other server lacks the last insert.
+    second.start()
+    first.kill()
+    database.wait_for_failure("lacks transactions")
 
 
 @pytest.mark.slow
@@ -299,14 +577,15 @@ def test_lake_tables_equal_the_database_after_kills(broker, server, service, dat
         "CREATE TABLE t (id bigint AUTO_INCREMENT PRIMARY KEY, price decimal(10,2), day date, note text, mark int); CREATE TABLE log (id int AUTO_INCREMENT PRIMARY KEY)"
         + f"; {insert}" * 100
     )
-    database.capture("log", "--encoding", "json" if server.flavor == "mysql" else "avro", "--verify-interval", "1s")
+    database.capture("log", "--encoding", "json" if server.flavor == "mysql" else "avro")
     database.command("alter", "--tables", database.names("log,t"))
     tables = lake.create(database.topic("t"), lake.mutable_formats(), mode="merge", commit_interval_ms=1000)
     faults = [service.restart, lambda: signal_workers(service, signal.SIGKILL), server.restart, broker.restart]
     for kill in range(kills):
         before = database.wait(lambda status: status["state"] == "running")["records_written"]
         if kill % 5 == 4:
-            database.sql(f"ALTER TABLE t DROP mark, ADD mark int DEFAULT {kill}")
+            value = f"DEFAULT {kill}" if kill % 2 else f"AS (length(note) + {kill}) STORED"
+            database.sql(f"ALTER TABLE t DROP mark; ALTER TABLE t ADD mark int {value}")
         faults[kill % len(faults)]()
         for _ in range(10):
             some = f"WHERE abs(id) % 40 = {pick.randrange(40)}"
@@ -322,8 +601,8 @@ def test_lake_tables_equal_the_database_after_kills(broker, server, service, dat
             )
             database.sql("; ".join(["BEGIN", *statements, "INSERT INTO log VALUES ()" + ",()" * 29, "COMMIT"]))
         database.wait(lambda status: status["records_written"] > before)
-    keys = [it.key() for it in database.messages("log")]
-    assert len(keys) == len(set(keys)) == 300 * kills and not database.compared()["diverged_tables"]
+    keys = [it.key() for it in database.messages("log") if it.key()]
+    assert len(keys) == len(set(keys)) == 300 * kills
     for table in lake.caught_up(tables):
         assert table.select("id", "price", "day", "note", "mark") == database.sql("SELECT * FROM t ORDER BY id")
 
@@ -349,14 +628,9 @@ def test_records_equal_debeziums(broker, server, database):
             120,
         )
     for table, topic in topics.items():
-        for ours, theirs in zip(database.messages(table), broker.consume(topic), strict=True):
+        records = [it for it in database.messages(table) if it.key() or it.value()]
+        for ours, theirs in zip(records, broker.consume(topic), strict=True):
             assert comparable(ours, database.name) == comparable(theirs, "oracle")
-
-
-@pytest.mark.slow
-def test_snapshot_yields_to_a_migration(database):
-    database.sql("SET sql_log_bin = 0; CREATE TABLE t SELECT 1 a" + "; INSERT INTO t SELECT * FROM t" * 20)
-    database.check_snapshot_yields()
 
 
 @pytest.mark.slow
@@ -369,133 +643,10 @@ def test_is_the_source_of_a_pipeline(database, pipelines):
     written(pipelines, name, 1)
     database.sql("INSERT INTO t VALUES (2)")
     written(pipelines, name, 2)
-    assert [json.loads(it.value()) for it in database.service.broker.consume(database.name)] == [{"id": 1}, {"id": 2}]
-
-
-@pytest.mark.slow
-def test_snapshot_is_consistent_among_overlapping_transactions_and_aborts_none(database):
-    def write():
-        while not done.is_set():
-            database.sql("BEGIN; INSERT INTO u VALUES (); DO SLEEP(0.1); INSERT INTO t VALUES (); COMMIT")
-
-    database.sql("CREATE TABLE t (id int AUTO_INCREMENT PRIMARY KEY); CREATE TABLE u LIKE t")
-    with ThreadPoolExecutor(8) as pool:
-        done = threading.Event()
-        writers = [pool.submit(write) for _ in range(8)]
-        try:
-            database.capture("t,u", "--global-lock")
-        finally:
-            done.set()
-    assert [it.exception() for it in writers] == [None] * 8
-    first, second = database.changes("t"), database.changes("u")
-    assert [op for op, _ in first] == [op for op, _ in second]
-    assert sorted((row["id"],) for _, row in first) == database.sql("SELECT id FROM t ORDER BY id")
-
-
-@pytest.mark.slow
-def test_ddl_repeats_rows_only_on_request(database):
-    database.sql("CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1)")
-    database.capture("t", "--auto-snapshot=false")
-    database.check_ddl_repeats_rows_only_on_request()
-
-
-@pytest.mark.slow
-def test_added_columns_reach_the_lake(database, lake):
-    database.check_added_columns_reach_the_lake(lake, "int NOT NULL", "int AS (id * 2)", "int AUTO_INCREMENT UNIQUE")
-
-
-@pytest.mark.slow
-def test_interrupted_refill_starts_again(database):
-    database.check_interrupted_refill("longtext AS (REPEAT('x', (id - 1) * 2000000))")
-
-
-@pytest.mark.slow
-def test_notices_unlogged_columns_among_logged_statements(database):
-    database.sql("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
-    database.capture("t")
-    database.sql(
-        "SET sql_log_bin = 0; ALTER TABLE t ADD n int DEFAULT 7; SET sql_log_bin = 1; ANALYZE TABLE t; ALTER TABLE t ADD INDEX (n), ADD m int AFTER n; INSERT INTO t (id) VALUES (2)"
-    )
-    assert summary(database) == "r1 c2 r1 r2"
-    database.sql("ALTER TABLE t ADD (a int, B int), DROP m; INSERT INTO t (id) VALUES (3)")
-    assert summary(database) == "r1 c2 r1 r2 c3"
-
-
-@pytest.mark.slow
-def test_snapshots_stall_nothing_behind_a_long_query(database):
-    def session(query):
-        return wait_until(
-            "the query runs",
-            lambda: database.sql(
-                f"SELECT id FROM information_schema.PROCESSLIST WHERE info = \"{query}\" AND state LIKE 'User %'"
-            ),
-        )[0][0]
-
-    database.sql("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE other SELECT 1 n")
-    # After this, MariaDB needs a lock too.
-    database.sql("XA START 'x'; INSERT INTO t VALUES (1); XA END 'x'; XA PREPARE 'x'; XA COMMIT 'x'")
-    with ThreadPoolExecutor() as pool:
-        pool.submit(database.sql, query := "SELECT SLEEP(600) FROM other")
-        reader = session(query)
-        try:
-            database.capture("t")
-            database.sql("ALTER TABLE t ADD n int DEFAULT 7")
-            assert summary(database) == "r1 r1"
-            database.sql("SET lock_wait_timeout = 1; INSERT INTO other VALUES (2)")
-        finally:
-            database.sql(f"KILL {reader}")
-
-
-@pytest.mark.slow
-def test_automatic_snapshot_waits_for_uncommitted_writes(server, database):
-    if server.flavor == "mariadb":
-        pytest.skip("it takes no table locks")
-    database.sql("CREATE TABLE t (id int PRIMARY KEY)")
-    database.capture("t")
-    database.command("pause")
-    database.sql("ALTER TABLE t ADD n int DEFAULT 7")
-    prepare(database, "open", "INSERT INTO t VALUES (1, 1)")
-    database.command("resume")
-    wait_until("the job warns", lambda: "uncommitted writes" in database.warnings())
-    database.sql("INSERT INTO t VALUES (2, 2); XA COMMIT 'open'")
-    assert summary(database) == "c2 c1 r1 r2"
-
-
-@pytest.mark.slow
-def test_first_snapshot_takes_no_global_lock(server, database):
-    if server.flavor == "mariadb":
-        pytest.skip("it takes no table locks")
-    tables, flushes = [f"t{it}" for it in range(17)], database.sql(count := "SHOW GLOBAL STATUS LIKE 'Com_flush'")
-    database.sql("; ".join(f"CREATE TABLE {it} (id int PRIMARY KEY) SELECT 1 id" for it in tables))
-    prepare(database, "open", "INSERT INTO t0 VALUES (2)")
-    try:
-        database.post(*map(database.names, tables)).ok(201)
-        assert "--global-lock" in database.wait(lambda status: status["error"] or status["records_written"])["error"]
-    finally:
-        database.sql("XA ROLLBACK 'open'")
-    database.wait(lambda status: status["records_written"] == 17)
-    database.sql("INSERT INTO t0 VALUES (3); INSERT INTO t9 VALUES (3)")
-    assert (summary(database, "t0"), summary(database, "t9"), database.sql(count)) == ("r1 c3", "r1 c3", flushes)
-
-
-@pytest.mark.slow
-def test_only_lossless_migrations_continue(database, lake):
-    database.sql(
-        "CREATE TABLE t (id int AUTO_INCREMENT PRIMARY KEY, price decimal(10,2), at datetime(3)); INSERT INTO t VALUES (1, 1.25, NOW()); UPDATE t SET id = 0"
-    )
-    database.capture("t")
-    tables = lake.caught_up(lake.create(database.topic("t"), lake.mutable_formats(), mode="merge"))
-    for clause in "id bigint AUTO_INCREMENT", "price decimal(12,2)", "at datetime(3) DEFAULT NOW(3) COMMENT 'x'":
-        database.sql(f"ALTER TABLE t MODIFY {clause}")
-    database.sql("INSERT INTO t (id, price) VALUES (5000000000, 1234567890.12)")
-    assert summary(database) == "r0 c5000000000"
-    for table in lake.caught_up(tables):
-        assert table.select("id", "price") == database.sql("SELECT id, price FROM t ORDER BY id")
-    for clause in "price decimal(12,1)", "at datetime", "id bigint; ALTER TABLE t MODIFY id bigint AUTO_INCREMENT":
-        database.sql(f"ALTER TABLE t MODIFY {clause}")
-        database.wait_for_failure(f"values of column {clause.split()[0]}")
-        database.command("snapshot", "--all")
-        database.command("status", "--wait")
+    assert [json.loads(it.value()) for it in database.service.broker.consume(database.name) if it.value()] == [
+        {"id": 1},
+        {"id": 2},
+    ]
 
 
 @pytest.mark.slow
@@ -514,7 +665,7 @@ def test_xa_changes_appear_at_their_commit_across_snapshots_and_restarts(server,
     prepare(database, "early", "INSERT INTO t VALUES (2)")
     prepare(database, "undone", "DELETE FROM t WHERE id = 1")
     database.sql("FLUSH LOGS; FLUSH LOGS")
-    database.capture("t", "--global-lock")
+    database.capture("t")
     prepare(database, "late", "INSERT INTO t VALUES (3); INSERT INTO u VALUES (3)")
     prepare(database, "held", "INSERT INTO t VALUES (4)")
     prepare(database, "aborted", "INSERT INTO t VALUES (5)")
@@ -533,380 +684,28 @@ def test_xa_changes_appear_at_their_commit_across_snapshots_and_restarts(server,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "end", ["XA PREPARE 'x'; XA COMMIT 'x'", "XA COMMIT 'x' ONE PHASE"], ids=["two-phases", "one-phase"]
-)
-def test_xa_transaction_beyond_the_memory_limit_continues_in_its_middle(server, database, end):
-    database.sql("CREATE TABLE t (id int PRIMARY KEY, s longtext); CREATE TABLE padding (s longtext)")
-    database.capture("t")
-    compress = (
-        "SET binlog_transaction_compression = 1" if server.flavor == "mysql" else "SET GLOBAL log_bin_compress = 0"
-    )
-    padding = "INSERT INTO padding VALUES (REPEAT('x', 1000000)); " * 20
-    database.sql(
-        f"{compress}; XA START 'x'; INSERT INTO t VALUES (1, ''); {padding}INSERT INTO t VALUES (2, REPEAT('x', 2000000)), (3, ''); XA END 'x'; {end}"
-    )
-    database.wait_for_failure("max.message.bytes")
-    database.command("alter", "--on-error", "skip")
-    assert summary(database) == "c1 c3"
-
-
-@pytest.mark.slow
-def test_xa_commit_of_purged_changes_stops_it(database):
+def test_xa_commit_of_purged_changes_reloads_the_tables(database):
     database.sql("CREATE TABLE t (id int PRIMARY KEY)")
     prepare(database, "purged", "INSERT INTO t VALUES (1)")
     database.sql("FLUSH LOGS")
     wait_until(
         "one file is left", lambda: len(database.sql("PURGE BINARY LOGS BEFORE '2037-01-01'; SHOW BINARY LOGS")) == 1
     )
-    database.capture("t", "--global-lock")
+    database.capture("t")
     database.sql("XA COMMIT 'purged'")
-    database.follow_advice("purged file")
-    assert summary(database) == "t r1"
+    assert summary(database) == "( r1 )"
 
 
 @pytest.mark.slow
-def test_snapshot_among_xa_transactions_has_each_committed_row_once(database):
-    def write(xid):
-        while not done.is_set():
-            for outcome in ("COMMIT", "ROLLBACK"):
-                database.sql(
-                    f"XA START '{xid}'; INSERT INTO t VALUES (); XA END '{xid}'; XA PREPARE '{xid}'; DO SLEEP(0.05); XA {outcome} '{xid}'"
-                )
+@with_and_without_gtids
+def test_snapshots_among_xa_transactions_have_each_committed_row(database):
+    def transaction(xid):
+        changes = "INSERT INTO t VALUES (); INSERT INTO log VALUES (last_insert_id())"
+        outcome = random.choice(["COMMIT", "ROLLBACK"])
+        return f"XA START '{xid}'; {changes}; XA END '{xid}'; XA PREPARE '{xid}'; DO SLEEP(0.05); XA {outcome} '{xid}'"
 
-    database.sql("CREATE TABLE t (id int AUTO_INCREMENT PRIMARY KEY)")
-    with ThreadPoolExecutor(6) as pool:
-        done = threading.Event()
-        writers = [pool.submit(write, it) for it in range(6)]
-        try:
-            database.capture("t", "--encoding", "schemaless-json", "--global-lock")
-        finally:
-            done.set()
-    assert [it.exception() for it in writers] == [None] * 6
-    assert sorted((row["id"],) for _, row in database.changes("t")) == database.sql("SELECT id FROM t ORDER BY id")
-
-
-def test_warns_of_unlogged_writes_until_a_new_snapshot(service, database):
-    database.sql(
-        "CREATE TABLE t (id int PRIMARY KEY, n int UNIQUE); CREATE TABLE healthy LIKE t; INSERT INTO t VALUES (1, 1), (2, 2); INSERT INTO healthy VALUES (1, 1)"
-    )
-    database.capture("t,healthy", "--verify-interval", "1s")
-    database.sql("INSERT IGNORE INTO healthy VALUES (2, 1), (3, 3); BEGIN; DELETE FROM healthy; ROLLBACK")
-    database.sql(
-        "UPDATE t SET n = 3 WHERE id = 1; SET sql_log_bin = 0; UPDATE t SET n = 4 WHERE id = 2; SET sql_log_bin = 1; INSERT INTO t VALUES (5, 5)"
-    )
-    assert (
-        database.compared()["diverged_tables"] == 1
-        and 'column "n" has changed outside the binary log' in database.warnings()
-    )
-    # The topic may still have a value from before this.
-    database.sql("SET sql_log_bin = 0; UPDATE t SET n = 2 WHERE id = 2")
-    database.compared()
-    [row] = database.cli.rows("cdc", "status", database.name)
-    assert row["diverged_tables"] == 1 and "sql_log_bin=0" in row["source_warnings"][0]
-    wait_until(
-        "the metric is set",
-        lambda: re.search(
-            rf'job_source_diverged_tables{{.*"{database.name}".* 1', service.request("GET", "/metrics").body.decode()
-        ),
-    )
-    database.cli.run(*re.search("`tailwater (.*?)`", database.warnings())[1].split())
-    # The server may return the rows in the order of either index.
-    before, after = summary(database).split(" t ")
-    assert (before, sorted(after.split())) == ("r1 r2 u1 c5", ["r1", "r2", "r5"]) and not database.compared()[
-        "diverged_tables"
-    ]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "key, write, expected",
-    [
-        ("PRIMARY KEY", "UPDATE t SET n = 3 - n", "t r1 r2"),
-        (
-            "PRIMARY KEY",
-            "INSERT INTO t VALUES (3, 3); SET sql_log_bin = 1; UPDATE t SET n = 4 WHERE id = 3; SET sql_log_bin = 0; DELETE FROM t WHERE id = 3",
-            "u3 t r1 r2",
-        ),
-        ("PRIMARY KEY", "DELETE FROM t WHERE id = 1", "t r2"),
-        ("PRIMARY KEY", "UPDATE t SET id = 3 WHERE id = 1", "t r2 r3"),
-        ("PRIMARY KEY", "ALTER TABLE t ADD m int DEFAULT 7", "t r1 r2"),
-        ("PRIMARY KEY", "TRUNCATE t", "t"),
-        ("", "UPDATE t SET n = NULL WHERE id = 1", "t r1 r2"),
-        ("", "UPDATE t SET n = 3 - n", "t r1 r2"),
-    ],
-    ids=["swap", "undone", "delete", "key", "column", "truncate", "keyless", "keyless-swap"],
-)
-def test_auto_snapshot_repairs_writes_that_were_not_logged_during_a_pause(database, key, write, expected):
-    database.sql(f"CREATE TABLE t (id int {key}, n int); INSERT INTO t VALUES (1, 1)")
-    database.capture("t", "--auto-snapshot", "--verify-interval", "1s")
-    database.command("pause")
-    database.sql(f"INSERT INTO t VALUES (2, 2); SET sql_log_bin = 0; {write}")
-    database.command("resume")
-    database.compared()
-    assert summary(database) == f"r1 c2 {expected}" and not database.compared()["diverged_tables"]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "ddl",
-    ["TRUNCATE t; INSERT INTO t (id) VALUES (1)", "ALTER TABLE t DROP old", "ALTER TABLE t ADD new int FIRST"],
-    ids=["truncate", "drop", "add"],
-)
-def test_notices_a_restored_value_that_a_logged_change_has_carried_into_the_topic(database, ddl):
-    database.sql(
-        "CREATE TABLE t (id int PRIMARY KEY, old int DEFAULT 5, n int DEFAULT 0, flag int DEFAULT 0); INSERT INTO t (id) VALUES (1)"
-    )
-    database.capture("t", "--verify-interval", "1s")
-    database.sql(ddl)
-    assert not database.compared()["diverged_tables"]
-    database.sql("UPDATE t SET n = 1")
-    assert not database.compared()["diverged_tables"]
-    database.command("pause")
-    database.wait(lambda status: status["state"] == "paused")
-    database.sql(
-        "SET sql_log_bin = 0; UPDATE t SET flag = 1; SET sql_log_bin = 1; UPDATE t SET n = 2; SET sql_log_bin = 0; UPDATE t SET flag = 0"
-    )
-    database.command("resume")
-    wait_until("the job warns", lambda: "other combinations" in database.warnings())
-
-
-@pytest.mark.slow
-def test_swap_that_is_logged_but_not_yet_visible_after_a_dropped_column_is_no_mismatch(server, database, cleanup):
-    if server.flavor != "mariadb":
-        pytest.skip("MySQL needs a plugin to delay a commit")
-    database.sql("CREATE TABLE t (id int, n int, old int); INSERT INTO t VALUES (1, 1, 5), (2, 2, 5)")
-    database.capture("t", "--verify-interval", "1s")
-    database.command("pause")
-    database.wait(lambda status: status["state"] == "paused")
-    cleanup.callback(database.sql, "SET GLOBAL rpl_semi_sync_master_enabled = 0")
-    database.sql(
-        "ALTER TABLE t DROP old; SET GLOBAL rpl_semi_sync_master_wait_point = AFTER_SYNC, GLOBAL rpl_semi_sync_master_timeout = 7000, GLOBAL rpl_semi_sync_master_enabled = 1"
-    )
-    with ThreadPoolExecutor() as pool:
-        swap = pool.submit(database.sql, "UPDATE t SET n = 3 - n")
-        wait_until(
-            "the commit waits for a replica",
-            lambda: (
-                swap.done()
-                or database.sql("SELECT 1 FROM information_schema.processlist WHERE state LIKE '%semi-sync%'")
-            ),
-        )
-        database.command("resume")
-        swap.result()
-    assert not database.compared()["diverged_tables"]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("column", ["old", "volatile"])
-def test_first_comparison_after_a_dropped_column_prepares_the_next_for_swaps(database, column):
-    database.sql(
-        "CREATE TABLE t (id int, n int, old int, at timestamp NULL, volatile date AS (date(at)) VIRTUAL); INSERT INTO t (id, n) VALUES (1, 1), (2, 2), (3, 1), (4, 2)"
-    )
-    database.capture("t")
-    now_ms = time.time() * 1000
-    database.sql(f"ALTER TABLE t DROP {column}")
-
-    def swap_with_logging(status):
-        database.sql("UPDATE t SET n = 3 - n WHERE id > 2")
-        return (status["source"].get("compared_ms") or 0) > now_ms
-
-    database.wait(swap_with_logging)
-    database.sql("SET sql_log_bin = 0; UPDATE t SET n = 3 - n WHERE id < 3")
-    database.command("alter", "--verify-interval", "1s")
-    wait_until("the job warns", lambda: "other combinations" in database.warnings())
-
-
-@pytest.mark.slow
-def test_compares_tables_after_ddl_that_may_recompute_values(database):
-    at = "'2026-01-01 01:00'"
-    # The columns of each table, a value, a harmless statement and one that changes a value.
-    cases = {
-        "padded": (
-            "n int, s char(5)",
-            "'a'",
-            "ALTER TABLE $ MODIFY n bigint",
-            "SET sql_mode = 'STRICT_ALL_TABLES,PAD_CHAR_TO_FULL_LENGTH'; ALTER TABLE $ MODIFY s varchar(9)",
-        ),
-        "converted": (
-            "s varchar(5) charset latin1, g int AS (length(s)) STORED",
-            "'é'",
-            "OPTIMIZE TABLE $",
-            "ALTER TABLE $ MODIFY s varchar(9) charset utf8mb4",
-        ),
-        "collated": (
-            "s varchar(5), g int AS (s = 'A') VIRTUAL",
-            "'a'",
-            "ALTER TABLE $ MODIFY s varchar(9)",
-            "ALTER TABLE $ MODIFY s varchar(9) collate utf8mb4_bin",
-        ),
-        "defaulted": (
-            "s int DEFAULT 1, g int AS (s = DEFAULT(s)) VIRTUAL",
-            "1",
-            "ALTER TABLE $ FORCE",
-            "ALTER TABLE $ ALTER s SET DEFAULT 2",
-        ),
-        "rebuilt": (
-            "s timestamp NULL, g date AS (date(s)) STORED, v date AS (date(s)) VIRTUAL, w int AS (day(v)) VIRTUAL",
-            at,
-            "ALTER TABLE $ FORCE",
-            "SET time_zone = '-08:00'; CREATE INDEX i ON $ (s) ALGORITHM=COPY",
-        ),
-    }
-    for name, (columns, *_) in cases.items():
-        database.sql(f"CREATE TABLE {name} (id int PRIMARY KEY, {columns})")
-    database.capture(",".join(cases))
-    now_ms = time.time() * 1000
-    for name, (_, value, harmless, _) in cases.items():
-        changes = f"INSERT INTO $ (id, s) VALUES (1, NULL), (2, {value}); UPDATE $ SET s = {value}; UPDATE $ SET id = 3 WHERE id = 2; DELETE FROM $ WHERE id = 1"
-        database.sql(f"{changes}; {harmless}".replace("$", name))
-    assert not database.wait(lambda status: (status["source"].get("compared_ms") or 0) > now_ms)["source"][
-        "diverged_tables"
-    ]
-    for name, (*_, harmful) in cases.items():
-        database.sql(harmful.replace("$", name))
-    database.wait(lambda status: status["source"]["diverged_tables"] == len(cases))
-
-
-@pytest.mark.slow
-def test_repeating_the_rows_for_a_new_column_does_not_hide_an_unlogged_delete(database):
-    database.sql("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
-    database.capture("t")
-    database.sql(
-        "SET sql_log_bin = 0; DELETE FROM t WHERE id = 1; SET sql_log_bin = 1; ALTER TABLE t ADD n int DEFAULT 7"
-    )
-    assert summary(database) == "r1 r2 r2" and "rows is 1, but 2" in database.warnings()
-    database.command("alter", "--verify-interval", "0")
-    database.wait(lambda status: status["state"] == "running" and not status["source"]["diverged_tables"])
-    database.sql("ALTER TABLE t ADD INDEX (n)")
-    database.wait(lambda status: "the job does not check" in (status["warning"] or ""))
-    database.command("alter", "--verify-interval=", "--auto-snapshot=")
-    database.wait(lambda status: status["source"]["diverged_tables"])
-
-
-@pytest.mark.slow
-def test_discards_checksums_after_a_version_that_did_not_update_them(broker, database):
-    database.sql("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
-    database.capture("t", "--auto-snapshot", "--verify-interval", "1s")
-    database.command("pause")
-    database.wait(lambda status: status["state"] == "paused")
-    [topic] = [it for it in broker.admin.list_topics().topics if it.startswith(f"_tailwater-state-{database.name}..")]
-    position = json.loads([it for it in broker.consume(topic) if it.key() == b"position"][-1].value())
-    del position["has_checksums"]
-    broker.produce(topic, [("position", position)])
-    # This stands for a change that the other version has captured.
-    database.sql("SET sql_log_bin = 0; INSERT INTO t VALUES (2); SET sql_log_bin = 1; INSERT INTO t VALUES (3)")
-    database.command("resume")
-    assert summary(database) == "r1 c3" and "without a checksum" in database.warnings()
-    database.cli.run(*re.search("`tailwater (.*?)`", database.warnings())[1].split())
-    assert (
-        summary(database) == "r1 c3 t r1 r2 r3"
-        and not database.compared()["diverged_tables"]
-        and "checksum" not in database.warnings()
-    )
-
-
-@pytest.mark.slow
-def test_mismatch_that_no_snapshot_can_repair_is_a_warning(broker, database):
-    database.sql("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE u (id int NOT NULL)")
-    broker.cli.run("topics", "create", database.topic("t"), "-p", 3)
-    database.capture("t,u", "--auto-snapshot", "--verify-interval", "1s")
-    database.sql("SET sql_log_bin = 0; INSERT INTO t VALUES (1); SET sql_log_bin = 1; ALTER TABLE u ADD UNIQUE (id)")
-    wait_until("the job warns", lambda: all(it in database.warnings() for it in ("several partitions", "another key")))
-    database.sql("INSERT INTO t VALUES (2)")
-    assert database.wait(lambda status: status["records_written"])["records_written"] == 1
-
-
-@pytest.mark.slow
-def test_rows_that_a_cascade_logs_twice_count_once(server, database):
-    if server.flavor == "mariadb":
-        pytest.skip("it logs no cascades")
-    for table, action in {"own": "CASCADE", "nulled": "SET NULL"}.items():
-        database.sql(
-            f"CREATE TABLE {table} (id int PRIMARY KEY, up int, FOREIGN KEY (up) REFERENCES {table} (id) ON DELETE {action}); INSERT INTO {table} VALUES (1, 1), (2, NULL)"
-        )
-    database.sql("CREATE TABLE parent SELECT 1 id; ALTER TABLE parent ADD PRIMARY KEY (id)")
-    database.sql(
-        "CREATE TABLE t (id int PRIMARY KEY, up int, s longtext, FOREIGN KEY (up) REFERENCES parent (id) ON DELETE CASCADE); INSERT INTO t VALUES (1, 1, ''), (2, 1, REPEAT('x', 200000))"
-    )
-    database.capture("own,nulled,t", "--verify-interval", "1s")
-    database.sql("DELETE FROM own WHERE id = 1; DELETE FROM nulled WHERE id = 1")
-    database.command("pause")
-    # The log has the first row before and after the second, at which the job stops.
-    database.cli.run("configs", "set", "--topic", database.topic("t"), "max.message.bytes=100000")
-    database.sql("DELETE parent, t FROM parent JOIN t ON up = parent.id WHERE parent.id = 1")
-    database.command("resume")
-    database.wait_for_failure("max.message.bytes")
-    database.command("alter", "--on-error", "skip")
-    assert not database.compared()["diverged_tables"] and summary(database) == "r1 r2 d1 d1"
-
-
-@pytest.mark.slow
-def test_long_binary_value_in_json_is_no_mismatch(database):
-    database.sql("CREATE TABLE t (id int PRIMARY KEY, j json)")
-    database.capture("t", "--verify-interval", "1s")
-    database.sql("INSERT INTO t VALUES (1, JSON_ARRAY(CAST(REPEAT('x', 200) AS BINARY)))")
-    assert not database.compared()["diverged_tables"]
-
-
-@pytest.mark.slow
-def test_comparisons_lock_nothing_among_overlapping_writes_and_migrations(database):
-    def write():
-        while not done.is_set():
-            database.sql(
-                "BEGIN; INSERT INTO t (s) VALUES ('é'); UPDATE t SET n = id WHERE id = last_insert_id(); DO SLEEP(0.1); COMMIT"
-            )
-
-    database.sql(
-        "CREATE TABLE t (id int AUTO_INCREMENT PRIMARY KEY, s varchar(9) CHARSET latin1, n int, old int DEFAULT 1, at datetime AS (FROM_DAYS(n + 700000)))"
-    )
-    database.capture("t", "--verify-interval", "1s")
-    locks = database.sql(count := "SHOW GLOBAL STATUS WHERE variable_name IN ('Com_flush', 'Com_lock_tables')")
-    with ThreadPoolExecutor(6) as pool:
-        done = threading.Event()
-        writers = [pool.submit(write) for _ in range(6)]
-        try:
-            for clause in "DROP old", "ADD new int FIRST", "MODIFY s text CHARSET utf8mb4":
-                assert not database.compared()["diverged_tables"]
-                database.sql(f"ALTER TABLE t {clause}")
-            assert not database.compared()["diverged_tables"]
-        finally:
-            done.set()
-    assert [it.exception() for it in writers] == [None] * 6 and database.sql(count) == locks
-
-
-@pytest.mark.slow
-def test_warns_of_a_difference_that_it_cannot_confirm(server, database):
-    if server.flavor == "mariadb":
-        pytest.skip("it takes no table locks")
-    database.sql("CREATE TABLE t (id int PRIMARY KEY)")
-    database.capture("t", "--verify-interval", "1s")
-    prepare(database, "open", "INSERT INTO t VALUES (1)")
-    database.sql("SET sql_log_bin = 0; INSERT INTO t VALUES (2)")
-    wait_until("the job warns", lambda: "seems to have writes" in database.warnings())
-    database.sql("XA COMMIT 'open'")
-    wait_until("the job has confirmed it", lambda: "rows is 2, but 1" in database.warnings())
-
-
-@pytest.mark.slow
-def test_comparison_delays_no_change_and_yields_to_a_migration(database):
-    def scans():
-        return database.sql(
-            "SELECT id FROM information_schema.PROCESSLIST WHERE user = 'cdc' AND info LIKE 'SELECT `a`%'"
-        )
-
-    database.sql("CREATE TABLE t (a int); CREATE TABLE u (id int PRIMARY KEY)")
-    database.capture("t,u", "--verify-interval", "0")
-    # The server needs many minutes to compute this column.
-    database.sql(
-        "SET sql_log_bin = 0; INSERT INTO t VALUES (1)"
-        + "; INSERT INTO t SELECT * FROM t" * 18
-        + "; ALTER TABLE t ADD slow char(128) AS (sha2(REPEAT(a, 500000), 512))"
-    )
-    database.command("alter", "--verify-interval", "1s")
-    running = wait_until("the table is being read", scans)
-    database.sql("INSERT INTO u VALUES (1)")
-    database.wait(lambda status: status["records_written"])
-    assert scans() == running
-    database.sql("ALTER TABLE t ADD b int")
-    wait_until("the comparison has yielded", lambda: "let another session alter" in database.warnings())
+    database.sql("CREATE TABLE t (id int AUTO_INCREMENT PRIMARY KEY); CREATE TABLE log (id int)")
+    with database.writers(6, transaction):
+        database.capture("t,log", "--encoding", "schemaless-json")
+    database.check_equals_topic("t", ["id"])
+    database.check_equals_topic("log", ["id"])

@@ -206,7 +206,7 @@ def test_mariadb_in_the_console_a_connector_and_a_pipeline(service, cli, pipelin
         "single quotes": {"database.password": ""},
     }.items():
         connector.create(config | wrong).rejected(400, says)
-    connector.create(config | {"ignore.cascades": True, "verify.interval.ms": 0}).ok(201)
+    connector.create(config | {"ignore.cascades": True}).ok(201)
     assert "sync_binlog" in connector.wait_for("RUNNING", "RUNNING")["connector"]["trace"]
     assert "sync_binlog" in cli.text("connectors", "list")
 

@@ -149,6 +149,7 @@ def install_rest():
         "postgresql",
         "mariadb-install-db",
         "my_print_defaults",
+        "pt-online-schema-change",
         "mosquitto",
         "mosquitto_pub",
         "redis-server",

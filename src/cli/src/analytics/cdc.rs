@@ -16,8 +16,8 @@ use serde_json::{Value, json};
 use tailwater_analytics_api::{ALL_TABLES, Job, JobKind, is_pattern};
 use tailwater_terminal::{TerminalSafe, notice};
 
+use super::Jobs;
 use super::job_options::JobOptions;
-use super::{Jobs, parse_duration_ms};
 
 // The group makes `create` require `--tables` and exactly one of `--postgres` and `--mysql`. Those
 // flags are fields of `CdcOptions`, but `alter` uses that struct too and must not require them. So
@@ -119,19 +119,11 @@ pub(crate) struct CdcOptions {
     /// changes
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     ignore_cascades: Option<bool>,
-    /// Let a snapshot of busy tables take MySQL's global read lock, which can stall queries of
-    /// other tables
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    global_lock: Option<bool>,
     /// Whether to read a table again after DDL or an unlogged write changes its rows, which repeats
     /// rows in its topic: always (true) or never (false). An empty value restores the default
     /// [default: only to fill an added column]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = bool_or_empty())]
     auto_snapshot: Option<Value>,
-    /// Time between full reads of each MySQL table, which detect writes made with sql_log_bin=0. 0
-    /// turns these reads off, including the reads after DDL [default: 24h]
-    #[arg(long = "verify-interval", value_name = "DURATION", value_parser = duration_or_empty)]
-    verify_interval_ms: Option<Value>,
     /// Policy for a change that is too large or cannot be converted [default: stop]
     #[arg(long, value_name = "POLICY", value_parser = ["stop", "skip"])]
     on_error: Option<String>,
@@ -154,14 +146,6 @@ fn parse_route(text: &str) -> anyhow::Result<Value> {
         anyhow::bail!("expected REGEX=NAME")
     };
     Ok(json!({"from": from, "to": to}))
-}
-
-/// Parses a duration into milliseconds. The empty string is kept, and removes the setting.
-fn duration_or_empty(text: &str) -> anyhow::Result<Value> {
-    match text {
-        "" => Ok(text.into()),
-        _ => parse_duration_ms(text).map(Value::from),
-    }
 }
 
 impl JobOptions for CdcOptions {

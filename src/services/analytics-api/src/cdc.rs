@@ -6,7 +6,6 @@
 //! by name.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -14,8 +13,6 @@ use crate::{ChangeOperation, ColumnMask, Route, TimePrecision, Unwrap, is_patter
 
 /// The key in [`CdcSpec::snapshots`] that stands for all tables.
 pub const ALL_TABLES: &str = "*";
-
-const DEFAULT_VERIFY_INTERVAL: Duration = Duration::from_hours(24);
 
 /// The settings of a job that captures the changes of database tables.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,19 +119,11 @@ pub struct CdcSpec {
     /// does not log.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ignore_cascades: bool,
-    /// Whether a first or requested snapshot may take MySQL's global read lock if it cannot lock
-    /// its tables.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub global_lock: bool,
     /// Whether a table is read again, which repeats its rows, after a change that the log does not
     /// have as rows. If it is not set, that happens only after a routine migration, such as adding
     /// a column with a default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auto_snapshot: Option<bool>,
-    /// The time between full reads of a MySQL table, which find writes that were not logged. The
-    /// default is a day, and 0 is never.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub verify_interval_ms: Option<u64>,
 }
 
 impl CdcSpec {
@@ -145,19 +134,6 @@ impl CdcSpec {
             .as_deref()
             .or(self.mysql.as_deref())
             .unwrap_or_default()
-    }
-
-    /// Returns the time between comparisons of a MySQL table with its checksum, unless they are
-    /// turned off.
-    #[must_use]
-    pub fn verify_interval(&self) -> Option<Duration> {
-        let interval = self.verify_interval_ms.map(Duration::from_millis);
-        let interval = interval.unwrap_or(DEFAULT_VERIFY_INTERVAL);
-        if interval.is_zero() {
-            None
-        } else {
-            Some(interval)
-        }
     }
 
     /// Returns whether tables that are created later can be selected.
@@ -285,10 +261,6 @@ pub struct SourceStatus {
     /// The number of those tables whose changes are not captured. The warnings have the reasons.
     #[serde(default)]
     pub paused_tables: usize,
-    /// The time since which each MySQL table has had a snapshot or a comparison with its checksum,
-    /// in Unix milliseconds.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub compared_ms: Option<i64>,
 }
 
 impl SourceStatus {

@@ -44,17 +44,17 @@ pub fn open(context: &ProcessorContext) -> Result<Box<dyn Processor>> {
     })
 }
 
-fn prepare(spec: &JobSpec, secrets: &Secrets) -> Result<()> {
+fn prepare(spec: &JobSpec, old: Option<&JobSpec>, secrets: &Secrets) -> Result<()> {
     let cdc = settings(spec);
     match cdc.mysql {
-        Some(_) => mysql::prepare(&mysql::endpoint(cdc, secrets)?, cdc),
+        Some(_) => mysql::prepare(&mysql::endpoints(cdc, secrets)?, spec, old),
         None => postgres::prepare(&Database::new(cdc, secrets)?, spec),
     }
 }
 
 fn refreshed(cdc: &CdcSpec, secrets: &Secrets, mut status: SourceStatus) -> Result<SourceStatus> {
     if cdc.mysql.is_some() {
-        mysql::log_status(&mysql::endpoint(cdc, secrets)?, &mut status)?;
+        mysql::log_status(&mysql::endpoints(cdc, secrets)?, &mut status)?;
     } else {
         let log = postgres::log_status(&mut Database::new(cdc, secrets)?.connect()?, &status.slot)?;
         status.end_position = Some(log.end_lsn);
@@ -112,10 +112,6 @@ impl Captures {
             "`keep_slot` is only for PostgreSQL"
         } else if cdc.ignore_cascades && cdc.postgres.is_some() {
             "`ignore_cascades` is only for MySQL and MariaDB"
-        } else if cdc.global_lock && cdc.postgres.is_some() {
-            "`global_lock` is only for MySQL and MariaDB"
-        } else if cdc.verify_interval_ms.is_some() && cdc.postgres.is_some() {
-            "`verify_interval_ms` is only for MySQL and MariaDB"
         } else if cdc.mysql.is_some()
             && (cdc.slot.is_some() || cdc.publication.is_some() || cdc.fixed_publication)
         {
@@ -167,9 +163,12 @@ impl ProcessorType for Captures {
                 }
         };
         if !old.map(settings).is_some_and(only_keeps_slot) {
-            self.with_database(spec, prepare)
-                .await
-                .map_err(JobError::into_rejection)?;
+            let old = old.cloned();
+            self.with_database(spec, move |spec, secrets| {
+                prepare(spec, old.as_ref(), secrets)
+            })
+            .await
+            .map_err(JobError::into_rejection)?;
         }
         Ok(Prepared::default())
     }

@@ -72,7 +72,6 @@ pub(crate) fn reword(message: &str) -> String {
         ("--on-error to skip or dead-letter", "errors.tolerance=all"),
         ("--on-error to skip", "errors.tolerance=all"),
         ("--on-error skip", "errors.tolerance=all"),
-        ("--global-lock", "global.lock=true"),
         ("the output's `registry`", "target.registry.url"),
         ("`keep_schema_ids`", "keep.schema.ids=true"),
         ("--ignore-cascades", "ignore.cascades=true"),

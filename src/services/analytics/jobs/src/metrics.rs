@@ -32,7 +32,7 @@ pub(crate) struct JobMetrics {
     lag_bytes: Family<Labels, Gauge>,
     retained_bytes: Family<Labels, Gauge>,
     diverged_tables: Family<Labels, Gauge>,
-    compared_time: Family<Labels, Gauge>,
+    paused_tables: Family<Labels, Gauge>,
 }
 
 fn labels(spec: &JobSpec) -> Labels {
@@ -128,9 +128,9 @@ impl JobMetrics {
             metrics.diverged_tables.clone(),
         );
         context.register_metric(
-            "job_source_compared_timestamp_seconds",
-            "Unix time since which each captured MySQL table has been compared with its checksum",
-            metrics.compared_time.clone(),
+            "job_source_paused_tables",
+            "Captured tables whose changes are not written until a problem is corrected",
+            metrics.paused_tables.clone(),
         );
         metrics
     }
@@ -155,7 +155,6 @@ impl JobMetrics {
                 gauges.remove(&labels);
             }
         };
-        let compared_ms = source.and_then(|source| source.compared_ms);
         set_gauge(&self.state_bytes, status.state_bytes);
         set_gauge(
             &self.lag_bytes,
@@ -170,8 +169,8 @@ impl JobMetrics {
             source.map(|source| source.diverged_tables as u64),
         );
         set_gauge(
-            &self.compared_time,
-            compared_ms.map(|time_ms| time_ms.cast_unsigned() / 1000),
+            &self.paused_tables,
+            source.map(|source| source.paused_tables as u64),
         );
 
         // The status has totals, so the counters are overwritten and not incremented.
@@ -210,6 +209,6 @@ impl JobMetrics {
         self.lag_bytes.remove(&labels);
         self.retained_bytes.remove(&labels);
         self.diverged_tables.remove(&labels);
-        self.compared_time.remove(&labels);
+        self.paused_tables.remove(&labels);
     }
 }

@@ -54,7 +54,6 @@ pub(crate) fn reword(message: &str) -> String {
             "--source ...` with `auto_snapshot: true`",
         )
         .replace("--auto-snapshot", "the source's `auto_snapshot`")
-        .replace("--global-lock", "`global_lock`")
         .replace("--ignore-cascades", "`ignore_cascades`")
         .replace("tailwater cdc ", "tailwater pipelines ")
         .replace("--keep-slot`", "--source ...` with `keep_slot: true`")

@@ -243,7 +243,7 @@ fn source_card(source: &SourceStatus, spec: &JobSpec) -> Html {
         @for topic in &spec.written_topics() { tr { td.muted { "Topic" } td { a href=(Location::topic(topic)) { (topic) } } } }
         @if !source.slot.is_empty() { tr { td.muted { "Slot" } td.mono { (source.slot) } } }
         tr { td.muted { "Retained log" } td { (bytes(source.retained_bytes)) } }
-        @if let Some(at) = source.compared_ms { tr { td.muted { "Last compared" } td { (format::time(at, "%b %-d, %H:%M")) } } }
+        @if source.paused_tables > 0 { tr { td.muted { "Paused tables" } td { (source.paused_tables) } } }
         @if let Some(snapshot) = &source.snapshot { tr { td.muted { "Snapshot" } td { (visible(&snapshot.to_string())) } } }
     } } };
     card("Database", "", &body)

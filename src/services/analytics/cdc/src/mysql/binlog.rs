@@ -13,7 +13,8 @@ use mysql_common::binlog::{BinlogCtx, BinlogEvent};
 use mysql_common::io::ParseBuf;
 use mysql_common::packets::{ComBinlogDump, ComBinlogDumpGtid};
 
-use super::connection::{Connection, is_eof, malformed, serialized};
+use super::connection::{Connection, is_eof, literal, malformed, serialized};
+use super::gtid::Gtids;
 use super::position::{Coordinates, Position};
 use crate::transport::MESSAGE_BYTES_MAX;
 
@@ -98,18 +99,24 @@ impl Binlog {
     ) -> io::Result<Self> {
         connection.try_query::<0>(REPLICA_SETTINGS)?;
         let Coordinates { file, offset, .. } = &position.coordinates;
-        connection.command(&match &position.gtids {
-            Some(gtids) => serialized(
+        let request = match &position.gtids {
+            Some(Gtids::MySql(gtids)) => serialized(
                 &ComBinlogDumpGtid::new(replica_id)
                     .with_pos(FIRST_OFFSET.into())
                     .with_sids(gtids.sids()?),
             ),
+            Some(Gtids::MariaDb(gtids)) => {
+                let state = literal(&gtids.to_string());
+                connection.try_query::<0>(&format!("SET @slave_connect_state = {state}"))?;
+                serialized(&ComBinlogDump::new(replica_id).with_pos(FIRST_OFFSET))
+            }
             None => serialized(
                 &ComBinlogDump::new(replica_id)
                     .with_filename(file.as_bytes())
                     .with_pos((*offset).try_into().unwrap_or(FIRST_OFFSET)),
             ),
-        })?;
+        };
+        connection.command(&request)?;
         Ok(Self {
             connection,
             has_checksums: true,
@@ -118,6 +125,10 @@ impl Binlog {
             coordinates: Coordinates::default(),
             file_created: None,
         })
+    }
+
+    pub(super) fn is_mariadb(&self) -> bool {
+        self.connection.is_mariadb
     }
 
     /// Returns the next event, or `None` at the deadline.

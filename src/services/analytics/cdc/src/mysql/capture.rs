@@ -1,252 +1,222 @@
-//! The processor, which alternates between the stream and a snapshot.
+//! The processor, which interleaves the stream with the reads of snapshots.
 //!
-//! **Invariants:** the position and the tables' states are committed with the records that they
-//! cover. A snapshot is written when the stream has reached its point, so each topic is in log
-//! order.
+//! **Invariant:** the position and the tables' states are committed with the records that they
+//! cover. A commit can follow any step, even one that has failed.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use tailwater_analytics_api::{JobStatus, SourceStatus};
+use mysql_common::binlog::events::TableMapEvent;
+use tailwater_analytics_api::JobStatus;
 use tailwater_client::Record;
 use tailwater_jobs::{
     InputPartition, Inputs, JobError, Outputs, Processed, Processor, ProcessorContext,
     RequestHandler,
 };
 
-use super::binlog::Binlog;
-use super::connection::{Connection, cells, failed};
-use super::locks::{Locking, TABLES_MAX};
+use super::binlog::{Binlog, Event};
+use super::connection::{Connection, error_code, failed};
+use super::ddl::Statement;
 use super::position::{Coordinates, Position};
-use super::snapshot::{Event, Snapshot};
-use super::stream::{Message, Rows, Stream, Transaction};
+use super::server::{self, OpenServer, Server, Variables, gap};
+use super::setup;
+use super::snapshots::Snapshots;
+use super::stream::{Message, Rows, Stream};
 use super::table::Origin;
 use super::table_map::TableMap;
-use super::tables::{TableState, Tables};
-use super::types::Cell;
-use super::verifier::Verifier;
+use super::tables::{TableEvent, Tables};
+use super::visibility::LoggedTransaction;
 use super::xa::{Replayed, XaTransactions};
-use super::{server, setup};
 use crate::Result;
 use crate::endpoint::Endpoint;
-use crate::envelope::Change;
 use crate::job_type::settings;
-use crate::recovery::{Stage, StoredState, WARNINGS_MAX, gap};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(10);
+const PRIMARY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The time between listings of the tables for patterns. DDL causes one at once, but grants do not.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(60);
+/// The time without events after which the stream leaves the rest of its turn to a scan.
+const IDLE_TIME_DURING_SCAN: Duration = Duration::from_millis(1);
+/// The error with which the server rejects a position in the log.
+const CANNOT_SEND_LOG: u16 = 1236;
+
+/// A rows event that is being read.
+struct OpenRows {
+    table: String,
+    map: Rc<TableMap>,
+    rows: Rows,
+}
 
 pub(crate) struct Capture {
-    endpoint: Endpoint,
+    endpoints: Vec<Endpoint>,
+    server: Server,
+    /// The connection for short queries, and the settings that it has found.
+    control: Connection,
+    variables: Variables,
     replica_id: u32,
     tables: Tables,
-    stream: Option<Stream>,
-    /// The described tables of the open transaction by their IDs, and the event that is being read.
-    described: BTreeMap<u64, (String, Rc<TableMap>)>,
-    rows: Option<Rows>,
-    xa: XaTransactions,
-    snapshot: Option<Snapshot>,
-    /// The time of the next attempt at a snapshot, and why the last one has failed.
-    postponed: Option<(Instant, String)>,
-    verifier: Verifier,
+    snapshots: Snapshots,
     position: Position,
-    stored: StoredState<Position, BTreeMap<String, TableState>>,
+    stream: Option<Stream>,
+    /// The captured tables of the open transaction with their descriptions, by their IDs.
+    described: BTreeMap<u64, (String, Event)>,
+    open_rows: Option<OpenRows>,
+    xa: XaTransactions,
     files: Vec<Coordinates>,
+    notice: Option<String>,
     check_due: Instant,
+    primary_check_due: Instant,
+    discovery_due: Instant,
+}
+
+/// Converts an error of the stream. MariaDB reports only here that it has purged the position.
+fn stream_failed(error: io::Error) -> JobError {
+    let is_purged = error_code(&error) == Some(CANNOT_SEND_LOG)
+        && error.to_string().contains("Could not find GTID state");
+    if is_purged {
+        return gap("the binary log has been purged");
+    }
+    failed(error)
 }
 
 impl Capture {
     pub(crate) fn new(context: &ProcessorContext) -> Result<Self> {
-        let endpoint = server::endpoint(settings(&context.setup.spec), &context.setup.secrets)?;
-        let tables = Tables::new(context, Connection::open(&endpoint)?)?;
+        let endpoints = server::endpoints(settings(&context.setup.spec), &context.setup.secrets)?;
+        let OpenServer {
+            server,
+            connection: mut control,
+            variables,
+        } = Server::choose(&endpoints)?;
+        let tables = Tables::new(context, &mut control, &variables)?;
+
         // The IDs that people assign are smaller.
         let replica_id = context.setup.id.as_u128() as u32 | 1 << 31;
+        let collations = tables.shared.collations.clone();
+        let now = Instant::now();
         Ok(Self {
-            xa: XaTransactions::new(endpoint.clone(), replica_id ^ 1, tables.collations.clone()),
-            tables,
-            endpoint,
+            xa: XaTransactions::new(server.clone(), replica_id ^ 1, collations),
+            snapshots: Snapshots::new(server.clone()),
+            endpoints,
+            server,
+            control,
+            variables,
             replica_id,
+            tables,
+            position: Position::default(),
             stream: None,
             described: BTreeMap::new(),
-            rows: None,
-            snapshot: None,
-            postponed: None,
-            verifier: Verifier::default(),
-            position: Position::default(),
-            stored: StoredState::new(),
+            open_rows: None,
             files: Vec::new(),
-            check_due: Instant::now(),
+            notice: None,
+            check_due: now,
+            primary_check_due: now + PRIMARY_CHECK_INTERVAL,
+            discovery_due: now + DISCOVERY_INTERVAL,
         })
     }
 
-    /// Starts a snapshot of the tables that need one, unless one is in progress.
-    fn request_snapshot(&mut self) -> Result<()> {
-        let mut unread = self.tables.unread();
-        if self.snapshot.is_none()
-            && !unread.is_empty()
-            && self
-                .postponed
-                .as_ref()
-                .is_none_or(|(until, _)| Instant::now() >= *until)
-        {
-            self.postponed = None;
-            let is_automatic = unread
-                .iter()
-                .all(|name| self.tables.states[name].stage == Stage::Streaming);
-            let locking = if !is_automatic && settings(&self.tables.spec).global_lock {
-                Locking::Global
-            } else {
-                Locking::Tables
-            };
-            if is_automatic {
-                // No writer then waits for the lock of another table.
-                unread.truncate(1);
-            } else if locking == Locking::Tables && !self.tables.control.is_mariadb {
-                unread.truncate(TABLES_MAX);
-            }
-            let snapshot = match Snapshot::open(
-                &self.endpoint,
-                &unread,
-                self.tables.allows_cascades,
-                locking,
-            ) {
-                // The stream continues meanwhile.
-                Err(JobError::Unavailable(reason)) if !self.position.server.is_empty() => {
-                    self.postponed = Some((Instant::now() + SNAPSHOT_RETRY_DELAY, reason));
-                    return Ok(());
-                }
-                other => other?,
-            };
-            if self.position.server.is_empty() {
-                self.position = snapshot.point.clone();
-            }
-            // If it is behind, the next poll tries again.
-            self.snapshot = Some(snapshot).filter(|snapshot| !snapshot.is_behind(&self.position));
+    /// Continues at a stored position, which may be that of another server.
+    fn resume_at(&mut self, position: Position) -> Result<()> {
+        self.position = position;
+        let located = server::locate(&mut self.control, &self.variables, &mut self.position);
+
+        // A replica may yet catch up, or the primary may come back.
+        let is_fallback = self.endpoints.len() > 1 && self.variables.is_read_only();
+        match located {
+            Err(JobError::Fatal(_)) if is_fallback => Err(failed(
+                "no host accepts writes, and the first replica does not have the job's position",
+            )),
+            other => other,
         }
-        Ok(())
     }
 
-    fn is_at_snapshot(&self) -> bool {
-        self.position.file_created.is_some()
-            && self
-                .snapshot
-                .as_ref()
-                .is_some_and(|snapshot| self.position.coordinates >= snapshot.point.coordinates)
+    fn open_stream(&self) -> Result<Stream> {
+        let binlog = Binlog::open(self.server.connect()?, self.replica_id, &self.position);
+        let collations = self.tables.shared.collations.clone();
+        Ok(Stream::new(binlog.map_err(failed)?, collations))
     }
 
-    fn read_snapshot(&mut self, outputs: &mut Outputs, deadline: Instant) -> Result<()> {
-        let Some(snapshot) = &mut self.snapshot else {
-            return Ok(());
-        };
-        if snapshot.point.server != self.position.server {
-            return Err(failed("connections reach different servers"));
-        }
-        self.stream = None;
-        self.rows = None;
-        self.xa.clear();
-        let transaction = Transaction::at(snapshot.micros);
-        let point = snapshot.point.coordinates.clone();
-        let origin = |snapshot| Origin {
-            transaction: &transaction,
-            file: &point.file,
-            offset: point.offset,
-            row: 0,
-            snapshot,
-        };
-        while !outputs.is_full()
-            && let Some((name, event)) = snapshot.next(deadline)?
-        {
-            match event {
-                Event::Start(table) => {
-                    self.tables
-                        .begin_snapshot(&table, &origin("true"), outputs)?
-                }
-                Event::Row(row, marker) => self.tables.write(
-                    &name,
-                    &Change::Read(cells(&row).map_err(failed)?),
-                    &origin(marker),
-                    outputs,
-                )?,
-                Event::End => self.tables.end_snapshot(&name),
-            }
-        }
-        self.snapshot.take_if(|snapshot| snapshot.tables.is_empty());
-        Ok(())
+    /// Returns whether the position covers exactly the changes that the stream has passed.
+    fn is_between_transactions(&self, stream: &Stream) -> bool {
+        !stream.is_in_transaction() && self.position.changes.is_empty()
     }
 
-    fn open_stream(&mut self) -> Result<Stream> {
-        let mut connection = Connection::open(&self.endpoint)?;
-        server::locate(&mut connection, &mut self.position)?;
-        Binlog::open(connection, self.replica_id, &self.position)
-            .map(|binlog| Stream::new(binlog, self.tables.collations.clone()))
-            .map_err(failed)
-    }
-
-    fn read_stream(&mut self, outputs: &mut Outputs, deadline: Instant) -> Result<()> {
-        let mut stream = self.stream.take().map_or_else(|| self.open_stream(), Ok)?;
-        while !outputs.is_full() && !self.is_at_snapshot() && Instant::now() < deadline {
-            if let Some(mut rows) = self.rows.take()
-                && let Some((name, map)) = self.described.get(&rows.table_id).cloned()
-            {
-                let index = rows.index;
-                if let Some(change) = rows.next(&map).or_else(|error| {
-                    gap(format!(
-                        "the log lacks the full rows of table {name} ({error})"
-                    ))
-                })? {
-                    self.write(&mut stream, name, &change, index, outputs)?;
-                    self.rows = Some(rows);
-                }
-            } else if self.xa.is_replaying() {
-                self.replay(&mut stream, outputs, deadline)?;
-            } else if let Some(message) = stream.next(deadline).map_err(failed)?
-                && (matches!(message, Message::Idle)
-                    || self.position.gtids.is_some()
-                    || stream.binlog.coordinates > self.position.coordinates)
-                && let Some(message) = self.xa.filter(message, &stream, &mut self.position)?
-            {
-                self.apply(&mut stream, message, outputs)?;
-            }
-        }
-        self.stream = Some(stream);
-        Ok(())
-    }
-
-    /// Writes a change of the open transaction, unless an earlier attempt has.
-    fn write(
+    /// Reads the stream until the deadline, or until a snapshot needs its turn.
+    fn read_stream(
         &mut self,
         stream: &mut Stream,
-        name: String,
-        change: &Change<Vec<Cell<'_>>>,
-        row: u32,
         outputs: &mut Outputs,
+        deadline: Instant,
     ) -> Result<()> {
-        let count = *stream
-            .transaction
-            .changes
-            .entry(name.clone())
-            .and_modify(|count| *count += 1)
-            .or_insert(1);
-        if Some(&count) > self.position.changes.get(&name) {
-            let origin = Origin {
-                transaction: &stream.transaction,
-                file: &stream.binlog.coordinates.file,
-                offset: stream.event_offset,
-                // All changes of an XA transaction have the offset of its commit.
-                row: if self.xa.is_replaying() {
-                    (count - 1).min(i32::MAX as u64) as u32
-                } else {
-                    row
-                },
-                snapshot: "false",
+        let can_start_read = self.snapshots.can_start(&self.tables);
+        while !outputs.is_full() && Instant::now() < deadline {
+            let starts_read = can_start_read && self.is_between_transactions(stream);
+            if starts_read || (self.open_rows.is_none() && self.snapshots.is_due(&self.position)) {
+                break;
+            } else if let Some(open_rows) = self.open_rows.take() {
+                self.write_next_row(stream, open_rows, outputs);
+                continue;
+            } else if self.xa.is_replaying() {
+                self.replay(stream, outputs, deadline)?;
+                continue;
+            }
+
+            let event_deadline = if self.snapshots.is_scanning() {
+                deadline.min(Instant::now() + IDLE_TIME_DURING_SCAN)
+            } else {
+                deadline
             };
-            self.tables.write(&name, change, &origin, outputs)?;
-            self.position.changes.insert(name, count);
-        } else {
-            self.tables.skip(&name, change);
+            let Some(message) = stream.next(event_deadline).map_err(stream_failed)? else {
+                break;
+            };
+
+            // Without GTIDs, the server may start before the position.
+            let is_new = matches!(message, Message::Idle)
+                || self.position.gtids.is_some()
+                || stream.binlog.coordinates > self.position.coordinates;
+            if is_new && let Some(message) = self.xa.filter(message, stream, &mut self.position)? {
+                self.apply(stream, message, outputs)?;
+            }
         }
         Ok(())
+    }
+
+    /// Counts a change of the open transaction. Returns its number among those of `table`, unless
+    /// an earlier worker has written it.
+    fn count_change(&self, stream: &mut Stream, table: &str) -> Option<u64> {
+        let count = stream
+            .transaction
+            .changes
+            .entry(table.to_owned())
+            .or_default();
+        *count += 1;
+        (Some(&*count) > self.position.changes.get(table)).then_some(*count)
+    }
+
+    fn write_next_row(&mut self, stream: &mut Stream, mut open: OpenRows, outputs: &mut Outputs) {
+        let index = open.rows.index;
+        let change = match open.rows.next(&open.map) {
+            Ok(Some(change)) => change,
+            Ok(None) => return,
+            Err(error) => {
+                let mut table = self.tables.open(&open.table, outputs);
+                return table.pause_for_missing_rows(format!("the log lacks its rows: {error}"));
+            }
+        };
+
+        if let Some(number) = self.count_change(stream, &open.table) {
+            // All changes of an XA transaction have the offset of its commit.
+            let row = if self.xa.is_replaying() {
+                (number - 1).min(i32::MAX as u64) as u32
+            } else {
+                index
+            };
+            let mut table = self.tables.open(&open.table, outputs);
+            table.write(&change, &Origin::of_event(stream, row));
+            self.position.changes.insert(open.table.clone(), number);
+        }
+        self.open_rows = Some(open);
     }
 
     fn apply(
@@ -255,61 +225,116 @@ impl Capture {
         message: Message,
         outputs: &mut Outputs,
     ) -> Result<()> {
-        let position = &mut self.position;
-        let transaction = &mut stream.transaction;
         match message {
             Message::Idle => self.advance(&stream.binlog)?,
-            Message::Begin
-                if !position.changes.is_empty() && position.next_gtid != transaction.gtid =>
-            {
-                return gap(
-                    "the server does not continue with the transaction that was partly captured",
-                );
+            Message::Begin => self.begin_transaction(stream, outputs),
+            Message::TableMap(event) => self.note_table(stream, event)?,
+            Message::Rows(rows) => self.begin_rows(rows, outputs)?,
+            Message::Statement(statement) => self.apply_statement(stream, statement, outputs)?,
+            Message::Rollback => {
+                let names = stream.transaction.changes.keys().cloned().collect();
+                self.tables
+                    .reload(names, "logged changes were rolled back", outputs);
             }
-            Message::Begin => position.next_gtid.clone_from(&transaction.gtid),
-            Message::TableMap(event) => {
-                let (id, name) = self.tables.identify(&event)?;
-                self.described.retain(|other, (described, _)| {
-                    *other != id && Some(&*described) != name.as_ref()
-                });
-                if let Some(name) = name {
-                    transaction.changes.entry(name.clone()).or_default();
-                    if self.tables.states[&name].stage != Stage::Pending {
-                        let map = self.tables.map(&name, &event)?;
-                        self.described.insert(id, (name, map));
-                    }
-                }
-            }
-            Message::Rows(rows) => self.rows = Some(rows),
-            Message::Statement(statement) => {
-                for name in self.tables.altered_by(&statement) {
-                    self.verifier.note_altered(&mut self.tables, &name);
-                }
-                if let Some(name) = self.tables.apply(&statement)? {
-                    self.write(stream, name, &Change::Truncate, 0, outputs)?;
-                }
-            }
-            Message::Rollback => self.tables.invalidate(
-                transaction.changes.keys().cloned().collect(),
-                "logged changes were rolled back",
-            )?,
-            Message::End => {
-                match (&mut position.gtids, &transaction.gtid) {
-                    (Some(set), Some(gtid)) => set.add(gtid).map_err(failed)?,
-                    _ => position.gtids = None,
-                }
-                position.changes.clear();
-                self.described.clear();
-                self.tables.checksums.end_transaction();
-                self.advance(&stream.binlog)?;
-            }
+            Message::End => self.end_transaction(stream)?,
             Message::Unknown(kind) => {
-                return gap(format!(
-                    "{} has an event of type {kind}, which may stand for changes",
-                    stream.binlog.coordinates.file
-                ));
+                let cause = format!("the log has an event of type {kind}, which may hide changes");
+                self.tables.reload(self.tables.names(), &cause, outputs);
             }
             Message::Prepare(_) | Message::Complete { .. } | Message::Other => {}
+        }
+        Ok(())
+    }
+
+    fn begin_transaction(&mut self, stream: &Stream, outputs: &mut Outputs) {
+        // A replica can log transactions in another order.
+        if self.position.next_gtid != stream.transaction.gtid {
+            let names = std::mem::take(&mut self.position.changes)
+                .into_keys()
+                .collect();
+            let cause = "the new server does not continue a partly captured transaction";
+            self.tables.reload(names, cause, outputs);
+        }
+        self.position.next_gtid.clone_from(&stream.transaction.gtid);
+    }
+
+    fn end_transaction(&mut self, stream: &Stream) -> Result<()> {
+        match (&mut self.position.gtids, &stream.transaction.gtid) {
+            (Some(gtids), Some(gtid)) => gtids.add(gtid).map_err(failed)?,
+            _ => self.position.gtids = None,
+        }
+        self.position.changes.clear();
+        self.described.clear();
+        self.advance(&stream.binlog)
+    }
+
+    /// Remembers the description of a captured table, and warns the reads that wait for that table.
+    fn note_table(&mut self, stream: &mut Stream, event: Event) -> Result<()> {
+        let map: TableMapEvent<'_> = event.parse().map_err(failed)?;
+        let id = map.table_id();
+        let name = format!("{}.{}", map.database_name(), map.table_name());
+        let is_captured = self.tables.contains(&name) && !map.database_name().contains('.');
+
+        self.described
+            .retain(|other_id, (other, _)| *other_id != id && (!is_captured || *other != name));
+        if is_captured {
+            let transaction = LoggedTransaction {
+                start: stream.transaction_start(),
+                gtid: stream.transaction.gtid.as_deref(),
+                is_xa_commit: stream.transaction.is_xa_commit,
+            };
+            self.snapshots.note_changes(&name, &transaction);
+            stream.transaction.changes.entry(name.clone()).or_default();
+            self.described.insert(id, (name, event));
+        }
+        Ok(())
+    }
+
+    fn begin_rows(&mut self, rows: Rows, outputs: &mut Outputs) -> Result<()> {
+        let Some((name, event)) = self.described.get(&rows.table_id) else {
+            return Ok(());
+        };
+
+        // The rows of a paused table are not counted. That can only misplace the point at which a
+        // restart continues this transaction, and the table's reload makes up for it.
+        let mut table = self.tables.open(name, outputs);
+        let map = table.describe(event, &mut self.control)?;
+        self.open_rows = map.map(|map| OpenRows {
+            table: name.clone(),
+            map,
+            rows,
+        });
+        Ok(())
+    }
+
+    fn apply_statement(
+        &mut self,
+        stream: &mut Stream,
+        statement: Statement,
+        outputs: &mut Outputs,
+    ) -> Result<()> {
+        if statement.is_write {
+            self.notice = Some(format!(
+                "a session whose binlog_format is not ROW has written to the database; the tables \
+                 that it named are read again, and `tailwater cdc verify {}` shows whether \
+                 triggers, views or functions have changed others",
+                self.tables.shared.spec.name
+            ));
+        }
+        if self.tables.may_add_table(&statement) {
+            self.discovery_due = Instant::now();
+        }
+
+        for (name, event) in self.tables.events_of(statement) {
+            let Some(number) = self.count_change(stream, &name) else {
+                continue;
+            };
+            let mut table = self.tables.open(&name, outputs);
+            match event {
+                TableEvent::Own(action) => table.apply(&action, &Origin::of_event(stream, 0))?,
+                TableEvent::OfCopy(copy, action) => table.apply_to_copy(&copy, &action),
+            }
+            self.position.changes.insert(name, number);
         }
         Ok(())
     }
@@ -322,69 +347,110 @@ impl Capture {
         deadline: Instant,
     ) -> Result<()> {
         match self.xa.replay(stream, &mut self.position, deadline)? {
-            Replayed::Change(message) => self.apply(stream, message, outputs),
+            Replayed::Change(message) => self.apply(stream, message, outputs)?,
             Replayed::Purged(xid) => {
-                let cause =
-                    format!("XA transaction {xid:.300} may have changed rows in a purged file");
-                self.tables
-                    .invalidate(self.tables.states.keys().cloned().collect(), &cause)
+                let cause = format!("the changes of XA transaction {xid:.300} have been purged");
+                self.tables.reload(self.tables.names(), &cause, outputs);
             }
-            Replayed::Nothing => Ok(()),
+            Replayed::Nothing => {}
         }
+        Ok(())
     }
 
     /// Moves the position to a point between transactions.
     fn advance(&mut self, binlog: &Binlog) -> Result<()> {
-        let (position, Some(created)) = (&mut self.position, binlog.file_created) else {
+        let Some(created) = binlog.file_created else {
             return Ok(());
         };
+        let position = &mut self.position;
         if binlog.coordinates.file == position.coordinates.file
             && *position.file_created.get_or_insert(created) != created
         {
-            return gap("the binary log has been reset, or is that of another server");
-        } else if binlog.coordinates > position.coordinates {
+            return Err(gap(
+                "the binary log has been reset, or is that of another server",
+            ));
+        }
+        if binlog.coordinates > position.coordinates {
             position.coordinates = binlog.coordinates.clone();
             position.file_created = Some(created);
         }
-        self.verifier.observe(&self.tables, &self.position);
+        Ok(())
+    }
+
+    /// Lets the stream and the snapshots take turns.
+    fn interleave(
+        &mut self,
+        stream: &mut Stream,
+        outputs: &mut Outputs,
+        deadline: Instant,
+    ) -> Result<()> {
+        loop {
+            self.read_stream(stream, outputs, deadline)?;
+
+            // A read sets its table's columns, so it must not come between the rows of one event.
+            if self.open_rows.is_none() {
+                self.snapshots
+                    .write(&mut self.tables, &self.position, outputs, deadline)?;
+            }
+            if self.is_between_transactions(stream) {
+                self.snapshots
+                    .start(&mut self.tables, &self.position, &mut self.control, outputs);
+            }
+            if outputs.is_full() || Instant::now() >= deadline {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Makes the queries that are due. They precede the commit, so a reported position also covers
+    /// the tables that were created before it.
+    fn check(&mut self, stream: &Stream, outputs: &mut Outputs) -> Result<()> {
+        let now = Instant::now();
+        if self.is_between_transactions(stream) && self.tables.remove_dropped() {
+            self.discovery_due = now;
+        }
+        if now >= self.discovery_due {
+            self.tables.discover(&mut self.control, outputs)?;
+            self.discovery_due = now + DISCOVERY_INTERVAL;
+        }
+        self.tables.check_paused(&mut self.control, outputs)?;
+
+        if now >= self.check_due {
+            self.snapshots
+                .yield_to_ddl(&mut self.tables, &mut self.control, outputs);
+            self.files = server::files(&mut self.control)?;
+            self.check_due = Instant::now() + CHECK_INTERVAL;
+        }
+        if now >= self.primary_check_due {
+            self.server
+                .check_is_primary(&mut self.control, &self.endpoints)?;
+            self.primary_check_due = Instant::now() + PRIMARY_CHECK_INTERVAL;
+        }
         Ok(())
     }
 }
 
 impl Processor for Capture {
     fn restore(&mut self, record: &Record) -> Result<()> {
-        self.tables.checksums.restore(record)?;
-        self.stored.restore(record)
+        self.tables.store.restore(record)
     }
 
-    fn start(&mut self, _: &mut Outputs) -> Result<Option<RequestHandler>> {
-        let cdc = settings(&self.tables.spec);
-        let states = &mut self.tables.states;
-        setup::require(&setup::log_fixes(&mut self.tables.control, cdc)?)?;
-        states.clone_from(&self.stored.tables);
-        states.retain(|name, state| {
-            state.stage != Stage::Pending
-                && cdc.tables.contains(name)
-                && cdc.snapshots.get(name) <= state.request.as_ref()
-        });
-        self.tables
-            .checksums
-            .retain(|name| self.stored.position.has_checksums && states.contains_key(name));
+    fn start(&mut self, outputs: &mut Outputs) -> Result<Option<RequestHandler>> {
         // If no table continues, neither does the position, which may have been purged.
-        if !states.is_empty() {
-            self.position.clone_from(&self.stored.position);
-            server::locate(&mut self.tables.control, &mut self.position)?;
+        let needs_position = self.tables.reopen(outputs);
+        match self.tables.store.committed_position() {
+            Some(stored) if needs_position => self.resume_at(stored.clone())?,
+            _ => self.position = server::current_position(&mut self.control, &self.variables)?,
         }
-        for name in &cdc.tables {
-            if !states.contains_key(name) {
-                states.insert(
-                    name.clone(),
-                    TableState::new(cdc.snapshots.get(name).copied()),
-                );
-            }
-        }
-        self.tables.check_divergences()?;
-        self.request_snapshot().map(|()| None)
+
+        self.tables.discover(&mut self.control, outputs)?;
+        let names = self.tables.names();
+        setup::require(&setup::log_fixes(
+            &mut self.control,
+            &self.variables,
+            &names,
+        )?)?;
+        Ok(None)
     }
 
     fn process(&mut self, _: &InputPartition, _: &[Record], _: &mut Outputs) -> Result<Processed> {
@@ -392,26 +458,13 @@ impl Processor for Capture {
     }
 
     fn poll(&mut self, outputs: &mut Outputs, deadline: Instant) -> Result<()> {
-        if self.is_at_snapshot() {
-            self.read_snapshot(outputs, deadline)?
-        } else {
-            self.read_stream(outputs, deadline)?
-        }
-        if Instant::now() >= self.check_due {
-            self.snapshot
-                .iter()
-                .try_for_each(|snapshot| snapshot.check_locks(&mut self.tables.control))?;
-            self.files = server::files(&mut self.tables.control)?;
-            self.check_due = Instant::now() + CHECK_INTERVAL;
-        }
-        self.tables.repair_mismatches(outputs);
-        self.request_snapshot()?;
-        match self.snapshot {
-            Some(_) => self.verifier.cancel(),
-            None => self
-                .verifier
-                .poll(&self.endpoint, &mut self.tables, &self.position),
-        }
+        let mut stream = match self.stream.take() {
+            Some(stream) => stream,
+            None => self.open_stream()?,
+        };
+        self.interleave(&mut stream, outputs, deadline)?;
+        self.check(&stream, outputs)?;
+        self.stream = Some(stream);
         Ok(())
     }
 
@@ -421,27 +474,13 @@ impl Processor for Capture {
         outputs: &mut Outputs,
         status: &mut JobStatus,
     ) -> Result<()> {
-        let rejected = std::mem::take(&mut self.tables.rejected);
-        let unread = self.tables.unread();
-        self.tables.checksums.flush(outputs);
-        self.position.has_checksums = true;
-        self.stored
-            .update(&self.position, &self.tables.states, rejected > 0, outputs);
-        status.records_rejected += rejected;
-        status.warning = self.tables.warning.take().or(status.warning.take());
-        let waiting = (!unread.is_empty()).then(Default::default);
-        let source = status.source.insert(SourceStatus {
-            position: Some(self.stored.position.coordinates.packed()),
-            snapshot: self.snapshot.as_ref().map(Snapshot::progress).or(waiting),
-            ..SourceStatus::default()
-        });
-        self.tables.report(outputs, source);
-        self.verifier.report(&self.tables, source);
-        source.warnings.truncate(WARNINGS_MAX);
-        source
-            .warnings
-            .extend(self.postponed.clone().map(|(_, warning)| warning));
-        server::measure(&self.files, source);
+        self.tables.flush(&self.position, outputs, status);
+        if let Some(source) = &mut status.source {
+            server::measure(&self.files, source);
+        }
+        if let Some(notice) = self.notice.take() {
+            status.warning = Some(notice);
+        }
         Ok(())
     }
 }

@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use tailwater_jobs::JobError;
 
 use super::connection::{Connection, identifier, literal};
-use super::statements;
-use super::types::{Column, Definition, Kind};
+use super::ddl::{ColumnDeclaration, DataType, TableDeclaration, charset_of, has_cascade};
+use super::keyset::{KeyIndex, KeyPart};
+use super::server::LogStatus;
+use super::types::Kind;
 use crate::Result;
 
 /// The name of the character set of each collation, by its ID.
@@ -46,115 +48,192 @@ fn rows_of(view: &str, name: &str) -> String {
     )
 }
 
-#[derive(Clone)]
+/// A table that can be captured, as it is now.
 pub(super) struct TableInfo {
-    pub(super) name: String,
-    pub(super) engine: String,
+    pub(super) declaration: TableDeclaration,
     pub(super) estimated_rows: u64,
-    pub(super) definition: Definition,
-    /// The name of its `AUTO_INCREMENT` column, in lower case.
-    pub(super) auto_increment: Option<String>,
-    /// The names of the virtual columns whose values depend on the reader's session or the time.
-    pub(super) volatile_columns: Vec<String>,
+    /// The index of the table's key, if it has one.
+    pub(super) key_index: Option<KeyIndex>,
 }
 
-pub(super) fn table(connection: &mut Connection, name: &str) -> Result<TableInfo> {
+/// Returns the names of all tables that the user may see, except those of the server itself.
+pub(super) fn table_names(connection: &mut Connection) -> Result<Vec<String>> {
+    // One query for each database keeps the results small.
+    let databases = connection.query(
+        "SELECT schema_name FROM information_schema.SCHEMATA WHERE schema_name NOT LIKE '%.%' AND \
+         schema_name NOT IN ('information_schema', 'mysql', 'performance_schema', 'sys')",
+    )?;
+    let mut names = Vec::new();
+    for [database] in databases {
+        let query = format!("SHOW FULL TABLES FROM {}", identifier(&database));
+        for [table, kind] in connection.query(&query)? {
+            if !["VIEW", "SEQUENCE", "TEMPORARY TABLE"].contains(&kind.as_str()) {
+                names.push(format!("{database}.{table}"));
+            }
+        }
+    }
+    Ok(names)
+}
+
+/// Describes a table.
+///
+/// # Errors
+/// [`JobError::Invalid`] says why the table cannot be captured.
+pub(super) fn table(
+    connection: &mut Connection,
+    name: &str,
+    allows_cascades: bool,
+) -> Result<TableInfo> {
     let found = connection.query(&format!(
-        "SELECT concat(table_schema, '.', table_name), table_type, engine, table_rows {}",
+        "SELECT concat(table_schema, '.', table_name), table_type, engine, table_rows, \
+         table_collation {}",
         rows_of("TABLES", name)
     ))?;
-    let Some([_, kind, engine, rows]) = found.into_iter().find(|row| row[0] == name) else {
+    let Some([_, kind, engine, rows, collation]) = found.into_iter().find(|row| row[0] == name)
+    else {
         return Err(JobError::Invalid(format!(
-            "the server has no table {name:?} that the user may see; names are case-sensitive"
+            "the server has no table {name:?} that the user may see (names are case-sensitive)"
         )));
     };
     if kind != "BASE TABLE" {
         return Err(JobError::Invalid(format!(
             "{name} cannot be captured, because its type is {kind}"
         )));
+    } else if engine != "InnoDB" {
+        return Err(JobError::Invalid(format!(
+            "{name} uses the engine {engine}, which has no consistent reads (ALTER TABLE {} \
+             ENGINE = InnoDB changes that)",
+            quoted(name)
+        )));
     }
-    let mut columns = Vec::new();
-    let mut key_names = Vec::new();
-    let mut auto_increment = None;
-    let mut expressions = Vec::new();
-    let described = format!(
-        "SELECT column_name, column_type, character_set_name, is_nullable, column_key, extra, \
-         generation_expression {} ORDER BY ordinal_position",
-        rows_of("COLUMNS", name)
-    );
-    for [column, declared, charset, nullable, key, extra, expression] in
-        connection.query(&described)?
-    {
-        let kind = Kind::declared(&declared, &charset).ok_or_else(|| {
-            JobError::Invalid(format!(
-                "column {name}.{column} has a type or character set that cannot be captured: \
-                 {declared} {charset}"
-            ))
-        })?;
-        if extra.contains("auto_increment") {
-            auto_increment = Some(column.to_lowercase());
-        }
-        expressions.extend(
-            extra
-                .contains("VIRTUAL")
-                .then(|| (column.clone(), expression)),
-        );
-        key_names.extend((key == "PRI").then(|| column.clone()));
-        columns.push(Column {
-            name: column,
-            kind,
-            is_nullable: nullable == "YES",
-        });
+    if !LogStatus::load(connection)?.logs_database(split(name).0) {
+        return Err(JobError::Invalid(format!(
+            "binlog_do_db or binlog_ignore_db keeps the changes of {name} out of the log"
+        )));
     }
-    // The key is the first index. Without a primary key, a unique index on NOT NULL columns takes
-    // that place.
-    let indexed = connection.query::<5>(&format!("SHOW INDEX FROM {}", quoted(name)))?;
-    key_names.sort_by_key(|key| indexed.iter().position(|[.., column]| column == key));
-    let key = key_names
-        .iter()
-        .filter_map(|key| columns.iter().position(|column| column.name == *key))
-        .collect();
+    if !allows_cascades {
+        check_foreign_keys(connection, name)?;
+    }
+
+    let indexes = unique_indexes(connection, name)?;
+    let mut declaration = TableDeclaration {
+        columns: columns(connection, name)?,
+        key: Vec::new(),
+        charset: charset_of(&collation),
+    };
+    for column in &mut declaration.columns {
+        let mut parts = indexes.iter().flat_map(|index| &index.parts);
+        column.is_unique = parts.any(|part| part.column == column.name);
+    }
+
+    // Without a primary key, the server lists first the unique index that takes its place.
+    let is_key = |index: &KeyIndex| {
+        let is_whole_value = |part: &KeyPart| {
+            let column = declaration.column(&part.column);
+            !part.is_prefix && column.is_some_and(|column| !column.is_nullable)
+        };
+        index.name == "PRIMARY" || index.parts.iter().all(is_whole_value)
+    };
+    let key_index = indexes.into_iter().next().filter(is_key);
+    let key_parts = key_index.iter().flat_map(|index| &index.parts);
+    declaration.key = key_parts.map(|part| part.column.clone()).collect();
+    if declaration.definition().key.len() != declaration.key.len() {
+        return Err(JobError::Invalid(format!(
+            "the user may not see all key columns of {name}"
+        )));
+    }
+
     Ok(TableInfo {
-        name: name.to_owned(),
-        engine,
+        declaration,
         estimated_rows: rows.parse().unwrap_or(0),
-        volatile_columns: volatile_columns(&columns, expressions),
-        definition: Definition { columns, key },
-        auto_increment,
+        key_index,
     })
 }
 
-/// Takes the names and expressions of the virtual columns, in the table's order, in which each
-/// follows those that it uses.
-fn volatile_columns(columns: &[Column], expressions: Vec<(String, String)>) -> Vec<String> {
-    // An expression sees a TIMESTAMP in the session's time zone.
-    let timestamps = columns
-        .iter()
-        .filter(|column| matches!(column.kind, Kind::Timestamp(_)));
-    let mut volatile = Vec::new();
-    for (name, expression) in expressions {
-        let inputs = timestamps
-            .clone()
-            .map(|column| &column.name)
-            .chain(&volatile);
-        if statements::is_volatile(&expression, inputs) {
-            volatile.push(name);
-        }
+fn check_foreign_keys(connection: &mut Connection, name: &str) -> Result<()> {
+    let [_, definition] = connection.query_one(&format!("SHOW CREATE TABLE {}", quoted(name)))?;
+    if has_cascade(&definition) {
+        return Err(JobError::Invalid(cascade_problem(name)));
     }
-    volatile
+    Ok(())
 }
 
-/// Returns the columns with one of the types that MariaDB logs as BINARY.
+/// Returns the reason why a table with a cascading foreign key is not captured.
+pub(super) fn cascade_problem(name: &str) -> String {
+    format!(
+        "table {name} has a foreign key with CASCADE or SET NULL, whose changes the server does \
+         not log (remove that action, or accept that the topic lacks them with --ignore-cascades)"
+    )
+}
+
+fn columns(connection: &mut Connection, table: &str) -> Result<Vec<ColumnDeclaration>> {
+    let rows = connection.query(&format!(
+        "SELECT column_name, column_type, character_set_name, is_nullable, extra, \
+         generation_expression <> '' {} ORDER BY ordinal_position",
+        rows_of("COLUMNS", table)
+    ))?;
+
+    let mut columns = Vec::new();
+    for [name, declared, charset, nullable, extra, generated] in rows {
+        let Some(data_type) = DataType::from_catalog(&declared, &charset) else {
+            return Err(JobError::Invalid(format!(
+                "column {table}.{name} has a type or character set that cannot be captured: \
+                 {declared:.100} {charset}"
+            )));
+        };
+        columns.push(ColumnDeclaration {
+            name,
+            data_type,
+            is_nullable: nullable == "YES",
+            is_auto_increment: extra.contains("auto_increment"),
+            is_generated: generated == "1",
+            is_unique: false,
+        });
+    }
+    Ok(columns)
+}
+
+/// Returns a table's unique indexes, in the server's order.
+fn unique_indexes(connection: &mut Connection, table: &str) -> Result<Vec<KeyIndex>> {
+    let query = format!("SHOW INDEX FROM {} WHERE Non_unique = 0", quoted(table));
+    let mut indexes: Vec<KeyIndex> = Vec::new();
+    for [_, _, name, _, column, order, _, prefix, _, _, method] in connection.query(&query)? {
+        let part = KeyPart {
+            column,
+            is_descending: order == "D",
+            // MariaDB's hash of a long value has no more order than a prefix.
+            is_prefix: !prefix.is_empty() || method == "HASH",
+        };
+        match indexes.last_mut() {
+            Some(index) if index.name == name => index.parts.push(part),
+            _ => indexes.push(KeyIndex {
+                name,
+                parts: vec![part],
+            }),
+        }
+    }
+    Ok(indexes)
+}
+
+/// Returns the columns that now have one of the types that MariaDB logs as BINARY.
 pub(super) fn plugin_types(
     connection: &mut Connection,
-    name: &str,
+    table: &str,
 ) -> Result<BTreeMap<String, Kind>> {
+    if !connection.is_mariadb {
+        return Ok(BTreeMap::new());
+    }
     let rows = connection.query(&format!(
-        "SELECT column_name, data_type {} AND data_type IN ('uuid', 'inet4', 'inet6')",
-        rows_of("COLUMNS", name)
+        "SELECT column_name, data_type {} AND data_type IN ('uuid', 'inet4', 'inet6', 'vector')",
+        rows_of("COLUMNS", table)
     ))?;
-    Ok(rows
-        .into_iter()
-        .filter_map(|[column, declared]| Some((column, Kind::declared(&declared, "")?)))
-        .collect())
+    let types = rows.into_iter().filter_map(|[column, declared]| {
+        Some((column, DataType::from_catalog(&declared, "")?.kind))
+    });
+    Ok(types.collect())
+}
+
+pub(super) fn has_column(connection: &mut Connection, table: &str, column: &str) -> Result<bool> {
+    let names = connection.query(&format!("SELECT column_name {}", rows_of("COLUMNS", table)))?;
+    Ok(names.iter().any(|[name]| name == column))
 }

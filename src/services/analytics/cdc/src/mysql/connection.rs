@@ -38,11 +38,12 @@ const RSA_MESSAGE_BYTES_MAX: usize = 214;
 /// The PEM of an RSA key of 8,192 bits is smaller.
 const PUBLIC_KEY_BYTES_MAX: usize = 2048;
 
-/// The settings that must not depend on the server's defaults. Writers queue behind a request for a
-/// lock, so it waits briefly.
-const SETTINGS: &str = "SET NAMES utf8mb4, time_zone = '+00:00', sql_mode = '', autocommit = 1, \
+/// The settings that must not depend on the server's defaults. The stream waits while a query waits
+/// for a lock, so that wait is brief.
+const SETTINGS: &str = "SET NAMES utf8mb4, time_zone = '+00:00', autocommit = 1, \
+                        sql_mode = 'ALLOW_INVALID_DATES', \
                         sql_select_limit = 18446744073709551615, sql_big_selects = 1, \
-                        sql_quote_show_create = 1, lock_wait_timeout = 2, net_write_timeout = \
+                        sql_quote_show_create = 1, lock_wait_timeout = 1, net_write_timeout = \
                         600, wait_timeout = 28800";
 
 /// An error packet. Only after this kind of error can the connection be used again.
@@ -305,6 +306,19 @@ impl Connection {
         // The definitions of the columns come first.
         while has_rows && !is_eof(&self.response(deadline)?) {}
         Ok(has_rows)
+    }
+
+    /// Returns the next row of the result that [`Self::start`] has begun, or `None` at its end.
+    pub(super) fn next_row(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let packet = self.receive(Instant::now() + QUERY_TIMEOUT)?;
+        let packet = packet.ok_or(ErrorKind::TimedOut)?;
+        Ok(Some(packet).filter(|packet| !is_eof(packet)))
+    }
+
+    /// Returns whether the connection can still be used after an error.
+    pub(super) fn is_alive(&mut self) -> bool {
+        let echo = self.try_query("SELECT 'alive'");
+        echo.is_ok_and(|rows| rows == [["alive"]])
     }
 
     /// Returns the first `N` columns of a result. A NULL or missing value is empty.

@@ -1,38 +1,42 @@
 //! Capture from the binary log of MySQL and MariaDB (docs/decisions/cdc.md).
 //!
-//! `setup` checks the `server` and its `catalog`. In the worker, `capture` alternates between a
-//! `snapshot` and the `stream`, which groups the `binlog`'s events into transactions and keeps a
-//! `position`. A `table_map` describes logged rows, and `values` gives them the text form that a
-//! snapshot's rows have. A `table` converts both by their `types`. `tables` keeps the state of
-//! each, and learns from `statements` what DDL does. `xa` holds back the changes of XA transactions
-//! until they commit. `locks` holds writes back while a snapshot starts.
+//! `setup` checks the `server` and its `catalog`. In the worker, `capture` interleaves two sources
+//! of rows, and passes both to the `tables`:
 //!
-//! Each change also updates a `checksum` of `row_hashes` in `checksums`. To find writes that bypass
-//! the log, the `verifier` schedules a `comparison` of each table with it.
+//! - The `stream` groups the `binlog`'s events into transactions, and moves the `position` with its
+//!   `gtid`s. A `table_map` describes logged rows, and `values` gives them the text form that
+//!   queries return. `xa` holds back the changes of XA transactions until they commit, and `ddl`
+//!   tells what statements do.
+//! - `snapshots` read a table in `chunks` with the queries of `keyset`, or in one `scan` if it has
+//!   no key. `visibility` decides where in the stream their rows belong.
+//!
+//! A `captured_table` reacts to each of these events. Its `table` writer converts rows by their
+//! `types`.
 
 mod binlog;
 mod capture;
+mod captured_table;
 mod catalog;
-mod checksum;
-mod checksums;
-mod comparison;
+mod chunks;
 mod connection;
-mod locks;
+mod ddl;
+mod gtid;
+mod keyset;
+mod online_copy;
 mod position;
-mod row_hashes;
+mod scan;
 mod server;
 mod setup;
-mod snapshot;
-mod statements;
+mod snapshots;
 mod stream;
 mod table;
 mod table_map;
 mod tables;
 mod types;
 mod values;
-mod verifier;
+mod visibility;
 mod xa;
 
 pub(crate) use self::capture::Capture;
-pub(crate) use self::server::{endpoint, log_status};
+pub(crate) use self::server::{endpoints, log_status};
 pub(crate) use self::setup::prepare;

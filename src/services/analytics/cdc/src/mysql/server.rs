@@ -1,15 +1,16 @@
-//! A server's settings and log files.
+//! The server that a job reads, its settings and its log files.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use tailwater_analytics_api::{CdcSpec, SourceStatus};
-use tailwater_jobs::Secrets;
+use tailwater_jobs::{JobError, Secrets};
 
 use super::connection::{Connection, failed, literal};
-use super::position::{Coordinates, GtidSet, Position};
+use super::gtid::{GtidPosition, GtidSet, Gtids};
+use super::position::{Coordinates, Position};
 use crate::Result;
 use crate::endpoint::{Endpoint, UrlSyntax};
-use crate::recovery::gap;
 
 const URL: UrlSyntax = UrlSyntax {
     schemes: ["mysql", "mariadb"],
@@ -18,8 +19,87 @@ const URL: UrlSyntax = UrlSyntax {
 };
 const DAY_SECONDS: u64 = 86_400;
 
-pub(crate) fn endpoint(spec: &CdcSpec, secrets: &Secrets) -> Result<Endpoint> {
-    Endpoint::new(&URL, spec, secrets)
+pub(crate) fn endpoints(spec: &CdcSpec, secrets: &Secrets) -> Result<Vec<Endpoint>> {
+    Endpoint::all(&URL, spec, secrets)
+}
+
+/// Returns the error for a log that no longer continues at the job's position.
+pub(super) fn gap(cause: impl Display) -> JobError {
+    JobError::Fatal(format!(
+        "{cause}, so the capture cannot continue without a gap; to start again from the current \
+         rows, run `tailwater cdc snapshot` with --all"
+    ))
+}
+
+/// One of the hosts in a job's URL, and the server that was there when the host was chosen.
+#[derive(Clone)]
+pub(super) struct Server {
+    endpoint: Endpoint,
+    identity: String,
+}
+
+/// A server with a first connection to it.
+pub(super) struct OpenServer {
+    pub(super) server: Server,
+    pub(super) connection: Connection,
+    pub(super) variables: Variables,
+}
+
+impl Server {
+    fn open(endpoint: &Endpoint) -> Result<OpenServer> {
+        let mut connection = Connection::open(endpoint)?;
+        let variables = Variables::load(&mut connection)?;
+        let server = Self {
+            endpoint: endpoint.clone(),
+            identity: variables.identity(),
+        };
+        Ok(OpenServer {
+            server,
+            connection,
+            variables,
+        })
+    }
+
+    /// Opens the first of `endpoints` that accepts writes, or else the first that responds.
+    pub(super) fn choose(endpoints: &[Endpoint]) -> Result<OpenServer> {
+        let mut replica = None;
+        let mut errors = Vec::new();
+        for endpoint in endpoints {
+            match Self::open(endpoint) {
+                Ok(open) if !open.variables.is_read_only() => return Ok(open),
+                Ok(open) => replica = replica.or(Some(open)),
+                Err(error) => errors.push(error.to_string()),
+            }
+        }
+        replica.ok_or_else(|| JobError::Unavailable(errors.join("; ")))
+    }
+
+    /// Opens another connection. Fails if the host's name leads to another server by now.
+    pub(super) fn connect(&self) -> Result<Connection> {
+        let open = Self::open(&self.endpoint)?;
+        if open.server.identity != self.identity {
+            return Err(failed("connections reach different servers"));
+        }
+        Ok(open.connection)
+    }
+
+    /// Fails if this server is read-only while another of `endpoints` accepts writes. After a
+    /// switchover the old primary may still respond, but log nothing.
+    pub(super) fn check_is_primary(
+        &self,
+        control: &mut Connection,
+        endpoints: &[Endpoint],
+    ) -> Result<()> {
+        if endpoints.len() == 1 || control.query_one("SELECT @@read_only + 0")? == ["0"] {
+            return Ok(());
+        }
+        let chosen = Self::choose(endpoints)?;
+        if chosen.variables.is_read_only() || chosen.server.identity == self.identity {
+            return Ok(());
+        }
+        let Endpoint { host, port, .. } = chosen.server.endpoint;
+        Err(failed(format!("the primary is now {host}:{port}")))
+    }
 }
 
 /// The global variables. One that the server lacks is empty.
@@ -39,7 +119,15 @@ impl Variables {
         self.0.get(name).map_or("", String::as_str)
     }
 
-    pub(super) fn identity(&self) -> String {
+    pub(super) fn is_read_only(&self) -> bool {
+        self.get("read_only") != "OFF"
+    }
+
+    pub(super) fn has_mysql_gtids(&self) -> bool {
+        self.get("gtid_mode") == "ON"
+    }
+
+    fn identity(&self) -> String {
         format!("{}/{}", self.get("server_id"), self.get("server_uuid"))
     }
 
@@ -95,47 +183,84 @@ impl Variables {
     }
 }
 
-/// Returns the log's file, offset, included and excluded databases, and GTIDs.
-pub(super) fn binlog_status(connection: &mut Connection) -> Result<[String; 5]> {
-    let is_renamed = !connection.is_mariadb && connection.version >= (8, 2, 0);
-    connection.query_one(if is_renamed {
-        "SHOW BINARY LOG STATUS"
-    } else {
-        "SHOW MASTER STATUS"
-    })
+/// The result of `SHOW BINARY LOG STATUS`.
+pub(super) struct LogStatus {
+    /// The end of the log. The last transactions before it may not be committed yet.
+    pub(super) end: Coordinates,
+    /// The lists `binlog_do_db` and `binlog_ignore_db`.
+    included_databases: String,
+    excluded_databases: String,
+    /// MySQL's `gtid_executed`, which has only committed transactions.
+    pub(super) executed: GtidSet,
 }
 
-/// Returns the point of MariaDB's open snapshot, or the end of MySQL's log.
-pub(super) fn current_position(connection: &mut Connection) -> Result<Position> {
-    let variables = Variables::load(connection)?;
-    let [mut file, mut offset, _, _, executed] = binlog_status(connection)?;
-    if connection.is_mariadb {
-        [_, file] = connection.query_one("SHOW STATUS LIKE 'binlog_snapshot_file'")?;
-        [_, offset] = connection.query_one("SHOW STATUS LIKE 'binlog_snapshot_position'")?;
+impl LogStatus {
+    pub(super) fn load(connection: &mut Connection) -> Result<Self> {
+        let is_renamed = !connection.is_mariadb && connection.version >= (8, 2, 0);
+        let query = if is_renamed {
+            "SHOW BINARY LOG STATUS"
+        } else {
+            "SHOW MASTER STATUS"
+        };
+        let [
+            file,
+            offset,
+            included_databases,
+            excluded_databases,
+            executed,
+        ] = connection.query_one(query)?;
+        Ok(Self {
+            end: Coordinates::parse(&file, &offset).map_err(failed)?,
+            included_databases,
+            excluded_databases,
+            executed: GtidSet::parse(&executed).map_err(failed)?,
+        })
     }
-    let mut gtids = (variables.get("gtid_mode") == "ON").then(GtidSet::default);
-    gtids
-        .iter_mut()
-        .try_for_each(|set| set.add(&executed))
-        .map_err(failed)?;
-    Ok(Position {
+
+    /// Returns whether the log has the changes of a database.
+    pub(super) fn logs_database(&self, database: &str) -> bool {
+        let is_in = |list: &str| list.split(',').any(|listed| listed == database);
+        if self.included_databases.is_empty() {
+            !is_in(&self.excluded_databases)
+        } else {
+            is_in(&self.included_databases)
+        }
+    }
+}
+
+/// Returns the point of MariaDB's open consistent snapshot, or else the end of its last commit.
+pub(super) fn mariadb_snapshot_point(connection: &mut Connection) -> Result<Coordinates> {
+    match &connection.query("SHOW STATUS LIKE 'binlog_snapshot_%'")?[..] {
+        [[_, file], [_, offset]] => Coordinates::parse(file, offset).map_err(failed),
+        _ => Err(failed("the server does not report its snapshot's position")),
+    }
+}
+
+/// Returns the position from which a new job reads the log.
+pub(super) fn current_position(
+    connection: &mut Connection,
+    variables: &Variables,
+) -> Result<Position> {
+    let mut position = Position {
         server: variables.identity(),
-        coordinates: Coordinates::parse(&file, &offset).map_err(failed)?,
-        gtids,
         ..Position::default()
-    })
-}
-
-/// Returns whether commits must wait while a snapshot finds its point.
-///
-/// MariaDB reports that point by itself, but it logs an XA COMMIT before snapshots see the rows,
-/// which would then be lost.
-pub(super) fn needs_lock(connection: &mut Connection) -> Result<bool> {
-    if !connection.is_mariadb {
-        return Ok(true);
+    };
+    if connection.is_mariadb {
+        position.coordinates = mariadb_snapshot_point(connection)?;
+        let Coordinates { file, offset, .. } = &position.coordinates;
+        let query = format!(
+            "SELECT IFNULL(BINLOG_GTID_POS({}, {offset}), '?')",
+            literal(file)
+        );
+        let [gtids] = connection.query_one(&query)?;
+        position.gtids = GtidPosition::parse(&gtids).ok().map(Gtids::MariaDb);
+    } else if variables.has_mysql_gtids() {
+        // The log's end can be past transactions that are not in this set yet.
+        position.gtids = Some(Gtids::MySql(LogStatus::load(connection)?.executed));
+    } else {
+        position.coordinates = LogStatus::load(connection)?.end;
     }
-    let [_, count] = connection.query_one("SHOW GLOBAL STATUS LIKE 'Com_xa_commit'")?;
-    Ok(count != "0")
+    Ok(position)
 }
 
 /// Returns the end of each log file.
@@ -148,47 +273,71 @@ pub(super) fn files(connection: &mut Connection) -> Result<Vec<Coordinates>> {
 }
 
 /// Checks that the server has all changes up to a position, and still logs those after it. Adapts
-/// it to another server.
-pub(super) fn locate(connection: &mut Connection, position: &mut Position) -> Result<()> {
-    let variables = Variables::load(connection)?;
+/// the position if it is that of another server.
+pub(super) fn locate(
+    connection: &mut Connection,
+    variables: &Variables,
+    position: &mut Position,
+) -> Result<()> {
     let files = files(connection)?;
-    let is_same = position.server == variables.identity();
-    let at = &position.coordinates;
-    if let Some(gtids) = position
-        .gtids
-        .as_ref()
-        .filter(|_| variables.get("gtid_mode") == "ON")
-    {
-        let set = literal(&gtids.parts().join(","));
-        let [lost, purged] = connection.query_one(&format!(
-            "SELECT GTID_SUBTRACT({set}, @@global.gtid_executed), \
-             GTID_SUBTRACT(@@global.gtid_purged, {set})"
-        ))?;
-        if !lost.is_empty() || !is_same && gtids.parts().is_empty() {
-            return gap(format!(
-                "the server lacks transactions that were already captured ({lost:.200})"
-            ));
-        } else if !purged.is_empty() {
-            return gap(format!("the binary log has been purged ({purged:.200})"));
-        } else if !is_same {
-            position.server = variables.identity();
-            position.coordinates = Coordinates::default();
-            position.file_created = None;
-            position.prepared.clear();
-        } else if files.last() < Some(at) {
-            return gap("the binary log has been reset");
+    let is_same_server = position.server == variables.identity();
+    let lacks = |gtids: &str| {
+        gap(format!(
+            "the server lacks transactions that were already captured ({gtids:.200})"
+        ))
+    };
+
+    // Without any transaction, the GTIDs cannot show that another server is a replica.
+    let identifies_replicas = match &position.gtids {
+        Some(Gtids::MySql(gtids)) if variables.has_mysql_gtids() => {
+            let set = literal(&gtids.parts().join(","));
+            let [lost, purged] = connection.query_one(&format!(
+                "SELECT GTID_SUBTRACT({set}, @@global.gtid_executed), \
+                 GTID_SUBTRACT(@@global.gtid_purged, {set})"
+            ))?;
+            if !lost.is_empty() {
+                return Err(lacks(&lost));
+            } else if !purged.is_empty() {
+                return Err(gap(format!(
+                    "the binary log has been purged ({purged:.200})"
+                )));
+            }
+            !gtids.parts().is_empty()
+        }
+        // MariaDB reports purged GTIDs only when the stream requests them.
+        Some(Gtids::MariaDb(gtids)) if connection.is_mariadb => {
+            let [state] = connection.query_one("SELECT @@global.gtid_binlog_state")?;
+            let lost = gtids.missing_from(&state).map_err(failed)?;
+            if !lost.is_empty() {
+                return Err(lacks(&lost.to_string()));
+            }
+            !gtids.is_empty()
+        }
+        _ => {
+            let file = &position.coordinates.file;
+            if is_same_server && !files.iter().any(|log| log.file == *file) {
+                return Err(gap(format!("binary log {file} has been purged")));
+            }
+            position.gtids = None;
+            false
+        }
+    };
+
+    if is_same_server {
+        if files.last() < Some(&position.coordinates) {
+            return Err(gap("the binary log has been reset, or has lost its end"));
         }
         return Ok(());
+    } else if !identifies_replicas {
+        return Err(gap(
+            "the database is another server, and the job has no GTIDs",
+        ));
     }
-    match files.iter().find(|log| log.file == at.file) {
-        _ if !is_same => gap("the database is another server"),
-        None => gap(format!("binary log {} has been purged", at.file)),
-        Some(end) if end < at => gap("the server lacks transactions that were already captured"),
-        Some(_) => {
-            position.gtids = None;
-            Ok(())
-        }
-    }
+    position.server = variables.identity();
+    position.coordinates = Coordinates::default();
+    position.file_created = None;
+    position.prepared.clear();
+    Ok(())
 }
 
 /// Sets the sizes in a status that has a position.
@@ -204,10 +353,13 @@ pub(super) fn measure(files: &[Coordinates], status: &mut SourceStatus) {
 }
 
 /// Completes a stored status with the current sizes and risks.
-pub(crate) fn log_status(endpoint: &Endpoint, status: &mut SourceStatus) -> Result<()> {
-    let connection = &mut Connection::open(endpoint)?;
-    let variables = Variables::load(connection)?;
-    let files = files(connection)?;
+pub(crate) fn log_status(endpoints: &[Endpoint], status: &mut SourceStatus) -> Result<()> {
+    let OpenServer {
+        mut connection,
+        variables,
+        ..
+    } = Server::choose(endpoints)?;
+    let files = files(&mut connection)?;
     measure(&files, status);
     if files
         .first()

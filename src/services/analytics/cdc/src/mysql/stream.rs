@@ -6,7 +6,9 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use mysql_common::binlog::consts::{EventFlags, EventType};
-use mysql_common::binlog::events::{AnonymousGtidEvent, GtidEvent, QueryEvent, StatusVarVal};
+use mysql_common::binlog::events::{
+    AnonymousGtidEvent, ExecuteLoadQueryEvent, GtidEvent, QueryEvent, StatusVarVal,
+};
 use mysql_common::constants::SqlMode;
 use mysql_common::io::ParseBuf;
 use uuid::Uuid;
@@ -14,8 +16,8 @@ use uuid::Uuid;
 use super::binlog::{Binlog, Event, inflate};
 use super::catalog::Collations;
 use super::connection::malformed;
+use super::ddl::{Session, Statement};
 use super::position::Coordinates;
-use super::statements::Statement;
 use super::table_map::{TableMap, is_set};
 use super::types::{Cell, similar_encoding};
 use crate::envelope::Change;
@@ -34,6 +36,8 @@ const DELETE_ROWS_COMPRESSED: u8 = 168;
 const STANDALONE: u8 = 1;
 /// The flag for the first phase of an XA transaction.
 const PREPARED_XA: u8 = 64;
+/// The bit of MariaDB's SQL mode `EMPTY_STRING_IS_NULL`.
+const EMPTY_STRING_IS_NULL: u64 = 1 << 32;
 /// The log has an XID as two strings of up to 64 bytes in hexadecimal, and a number.
 const XID_BYTES_MAX: usize = 320;
 
@@ -50,6 +54,8 @@ pub(super) struct Transaction {
     xid: Option<String>,
     /// Whether it has the changes of an XA transaction, which can still be rolled back.
     pub(super) is_xa: bool,
+    /// Whether it is the `XA COMMIT` of a transaction.
+    pub(super) is_xa_commit: bool,
     /// The offset of its first event.
     offset: u64,
 }
@@ -195,6 +201,10 @@ impl Stream {
         }
     }
 
+    pub(super) fn is_in_transaction(&self) -> bool {
+        self.is_open
+    }
+
     /// Returns the start of the open transaction.
     pub(super) fn transaction_start(&self) -> Coordinates {
         Coordinates {
@@ -239,6 +249,14 @@ impl Stream {
                 Ok(Message::Begin)
             }
             Ok(Type::QUERY_EVENT) | Err(QUERY_COMPRESSED) => self.query(&event),
+            Ok(Type::EXECUTE_LOAD_QUERY_EVENT) => {
+                let load = event.parse::<ExecuteLoadQueryEvent<'_>>()?;
+                let session = self.session(&event, &load.schema());
+                Ok(Message::Statement(Statement::parse(
+                    &load.query(),
+                    &session,
+                )))
+            }
             Ok(Type::TABLE_MAP_EVENT) => Ok(Message::TableMap(event)),
             Ok(Type::WRITE_ROWS_EVENT | Type::WRITE_ROWS_EVENT_V1) | Err(WRITE_ROWS_COMPRESSED) => {
                 rows(Operation::Insert)
@@ -274,6 +292,9 @@ impl Stream {
                 | Type::VIEW_CHANGE_EVENT
                 | Type::INTVAR_EVENT
                 | Type::RAND_EVENT
+                | Type::BEGIN_LOAD_QUERY_EVENT
+                | Type::APPEND_BLOCK_EVENT
+                | Type::DELETE_FILE_EVENT
                 | Type::USER_VAR_EVENT,
             )
             | Err(ANNOTATE_ROWS | BINLOG_CHECKPOINT | GTID_LIST | START_ENCRYPTION) => Ok(ignored),
@@ -288,38 +309,57 @@ impl Stream {
         }
     }
 
+    /// Returns the defaults of the session that has logged `event`.
+    fn session(&self, event: &Event, database: &str) -> Session {
+        let flags = event.header.flags();
+        Session {
+            database: database.to_owned(),
+            mode: SqlMode::empty(),
+            is_mariadb: self.binlog.is_mariadb(),
+            is_utf8: false,
+            is_empty_string_null: false,
+            uses_temporary_table: flags.contains(EventFlags::LOG_EVENT_THREAD_SPECIFIC_F),
+        }
+    }
+
     fn query(&mut self, event: &Event) -> io::Result<Message> {
         let query = event.parse::<QueryEvent<'_>>()?;
-        let transaction = &mut self.transaction;
         let bytes = match event.header.event_type_raw() {
             QUERY_COMPRESSED => inflate(query.query_raw())?,
             _ => event.body.slice_ref(query.query_raw()),
         };
-        let mut mode = SqlMode::empty();
-        let mut encoding = None;
+
+        let mut session = self.session(event, &query.schema());
+        let mut client_encoding = None;
         for variable in query.status_vars().iter() {
             match variable.get_value() {
-                Ok(StatusVarVal::SqlMode(flags)) => mode = flags.get(),
-                // The statements that the server generates are UTF-8 in any case.
-                Ok(StatusVarVal::Charset { charset_client, .. })
-                    if str::from_utf8(&bytes).is_err() =>
-                {
-                    encoding = self
-                        .collations
-                        .get(&charset_client)
-                        .and_then(|collation| similar_encoding(collation))
+                Ok(StatusVarVal::SqlMode(flags)) => {
+                    session.mode = flags.get();
+                    session.is_empty_string_null =
+                        session.is_mariadb && flags.0 & EMPTY_STRING_IS_NULL != 0;
+                }
+                Ok(StatusVarVal::Charset { charset_client, .. }) => {
+                    let charset = self.collations.get(&charset_client);
+                    session.is_utf8 = charset.is_some_and(|charset| charset.starts_with("utf8"));
+                    client_encoding = charset.and_then(|charset| similar_encoding(charset));
                 }
                 _ => {}
             }
         }
+
+        // The statements that the server generates are UTF-8 in any case.
+        let encoding = client_encoding.filter(|_| str::from_utf8(&bytes).is_err());
         let text = encoding
             .unwrap_or(encoding_rs::UTF_8)
             .decode_without_bom_handling(&bytes)
             .0;
+
+        let transaction = &mut self.transaction;
         let (verb, xid) = split_xa(&text)?;
         transaction.thread = Some(query.thread_id());
         transaction.is_explicit |= text == "BEGIN" || verb == "START";
         transaction.is_xa |= verb == "START";
+        transaction.is_xa_commit |= verb == "COMMIT";
         self.is_ending = !transaction.is_explicit
             || [&*text, verb]
                 .iter()
@@ -336,14 +376,7 @@ impl Stream {
                 is_committed: verb == "COMMIT",
             },
             _ if text.starts_with("ROLLBACK") => Message::Rollback,
-            _ => {
-                let mut statement = Statement::new(&text, &query.schema(), mode);
-                statement.uses_temporary_table = event
-                    .header
-                    .flags()
-                    .contains(EventFlags::LOG_EVENT_THREAD_SPECIFIC_F);
-                Message::Statement(statement)
-            }
+            _ => Message::Statement(Statement::parse(&text, &session)),
         })
     }
 }

@@ -5,10 +5,9 @@ use std::borrow::Cow;
 use bigdecimal::BigDecimal;
 use chrono::NaiveDate;
 use encoding_rs::Encoding;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use tailwater_analytics_api::DecimalMode;
 
-use super::statements;
 use crate::schema::{DECIMAL, Datum, ENUM, PRECISION, Schema, Type, ZONED_TIMESTAMP};
 
 const DAY_MICROS: i64 = 86_400_000_000;
@@ -30,40 +29,8 @@ pub(super) struct Definition {
     pub(super) key: Vec<usize>,
 }
 
-/// The types between which a strict server converts without changing a value, and those that the
-/// log does not name.
-#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub(super) enum Family {
-    Integer,
-    Text,
-    /// Further labels may follow these.
-    Enum {
-        labels: usize,
-        checksum: u32,
-    },
-    Uuid,
-    Inet,
-    /// These have the number of fractional digits.
-    Decimal(u8),
-    Time(u8),
-    DateTime(u8),
-    Timestamp(u8),
-    Other,
-}
-
-impl Family {
-    pub(super) fn of_labels(labels: &[String]) -> Self {
-        let mut crc = flate2::Crc::new();
-        crc.update(labels.join("\0").as_bytes());
-        Self::Enum {
-            labels: labels.len(),
-            checksum: crc.sum(),
-        }
-    }
-}
-
 /// A column's type. Those of times have the number of fractional digits.
-#[derive(Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) enum Kind {
     Integer { bytes: u8, is_unsigned: bool },
     Float,
@@ -75,7 +42,7 @@ pub(super) enum Kind {
     Time(u8),
     DateTime(u8),
     Timestamp(u8),
-    Text(&'static Encoding),
+    Text(Charset),
     Binary,
     Enum(Vec<String>),
     Set(Vec<String>),
@@ -87,13 +54,32 @@ pub(super) enum Kind {
     Inet,
 }
 
+/// The encoding of a text column. It is stored by its name.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct Charset(pub(super) &'static Encoding);
+
+impl Serialize for Charset {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.0.name())
+    }
+}
+
+impl<'de> Deserialize<'de> for Charset {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let name = String::deserialize(deserializer)?;
+        let encoding = Encoding::for_label(name.as_bytes());
+        let unknown = || de::Error::custom(format!("unknown encoding {name}"));
+        encoding.map(Self).ok_or_else(unknown)
+    }
+}
+
 /// Returns a character set's encoding, unless the server maps some characters differently.
-pub(super) fn encoding(charset: &str) -> Option<&'static Encoding> {
+pub(super) fn encoding(charset: &str) -> Option<Charset> {
     let differs = matches!(
         charset,
         "big5" | "cp866" | "eucjpms" | "gb2312" | "greek" | "hebrew" | "koi8u" | "sjis" | "ujis"
     );
-    similar_encoding(charset).filter(|_| !differs)
+    similar_encoding(charset).filter(|_| !differs).map(Charset)
 }
 
 pub(super) fn similar_encoding(charset: &str) -> Option<&'static Encoding> {
@@ -115,70 +101,16 @@ pub(super) fn similar_encoding(charset: &str) -> Option<&'static Encoding> {
 }
 
 impl Kind {
-    /// Parses a type as the catalog declares it, such as `decimal(5,2) unsigned`. Returns `None` if
-    /// the log's form is unknown.
-    pub(super) fn declared(text: &str, charset: &str) -> Option<Self> {
-        let mut parts = text.split(['(', ',', ')', ' ']);
-        let name = parts.next()?;
-        let [first, second] =
-            [(); 2].map(|()| parts.next().and_then(|part| part.parse().ok()).unwrap_or(0));
-        let integer = |bytes| Self::Integer {
-            bytes,
-            is_unsigned: text.contains("unsigned"),
-        };
-        Some(match name {
-            "enum" | "set" if encoding(charset).is_none() => return None,
-            "enum" => Self::Enum(statements::strings(text)),
-            "set" => Self::Set(statements::strings(text)),
-            // MariaDB's compressed columns, and its times from before 10.1.
-            _ if text.contains("/*") => return None,
-            "tinyint" => integer(1),
-            "smallint" => integer(2),
-            "mediumint" => integer(3),
-            "int" => integer(4),
-            "bigint" => integer(8),
-            "float" => Self::Float,
-            "double" => Self::Double,
-            "decimal" => Self::Decimal {
-                precision: first,
-                scale: second,
-            },
-            "bit" => Self::Bits(first),
-            "year" if first != 2 => Self::Year,
-            "date" => Self::Date,
-            "time" => Self::Time(first),
-            "datetime" => Self::DateTime(first),
-            "timestamp" => Self::Timestamp(first),
-            "char" | "varchar" | "tinytext" | "text" | "mediumtext" | "longtext" => {
-                Self::Text(encoding(charset)?)
-            }
-            "binary" | "varbinary" | "tinyblob" | "blob" | "mediumblob" | "longblob" => {
-                Self::Binary
-            }
-            "json" => Self::Json,
-            "point" => Self::Point,
-            "geometry" | "linestring" | "polygon" | "multipoint" | "multilinestring"
-            | "multipolygon" | "geomcollection" | "geometrycollection" => Self::Geometry,
-            "vector" => Self::Vector,
-            "uuid" => Self::Uuid,
-            "inet4" | "inet6" => Self::Inet,
-            _ => return None,
-        })
+    pub(super) fn is_number(&self) -> bool {
+        matches!(
+            self,
+            Self::Integer { .. } | Self::Decimal { .. } | Self::Float | Self::Double
+        )
     }
 
-    pub(super) fn family(&self) -> Family {
-        match self {
-            Self::Integer { .. } => Family::Integer,
-            Self::Text(_) => Family::Text,
-            Self::Enum(labels) => Family::of_labels(labels),
-            Self::Uuid => Family::Uuid,
-            Self::Inet => Family::Inet,
-            Self::Decimal { scale, .. } => Family::Decimal(*scale),
-            Self::Time(digits) => Family::Time(*digits),
-            Self::DateTime(digits) => Family::DateTime(*digits),
-            Self::Timestamp(digits) => Family::Timestamp(*digits),
-            _ => Family::Other,
-        }
+    /// Returns whether both types certainly have the same schema and the same form in records.
+    pub(super) fn has_schema_of(&self, other: &Self) -> bool {
+        self == other || matches!((self, other), (Self::Text(_), Self::Text(_)))
     }
 
     /// Returns the expression that gives a column's [`Cell`].
@@ -254,7 +186,7 @@ impl Kind {
     /// valid in its character set.
     pub(super) fn text<'a>(&self, bytes: &'a [u8]) -> Option<Cow<'a, str>> {
         match self {
-            Self::Text(encoding) => {
+            Self::Text(Charset(encoding)) => {
                 encoding.decode_without_bom_handling_and_without_replacement(bytes)
             }
             Self::Bits(_) | Self::Binary | Self::Point | Self::Geometry | Self::Vector => {

@@ -11,16 +11,15 @@ use super::binlog::{Binlog, FIRST_OFFSET};
 use super::catalog::Collations;
 use super::connection::{Connection, failed};
 use super::position::{Coordinates, Position};
-use super::server::{self, Variables};
+use super::server::{self, Server};
 use super::stream::{Message, Stream};
 use crate::Result;
-use crate::endpoint::Endpoint;
 
 /// The memory for the changes of all transactions. Those that do not fit are read again.
 const HELD_BYTES_MAX: usize = 16 << 20;
 /// The prepared transactions that are remembered. Further ones need a search.
 const PREPARED_MAX: usize = 1000;
-/// Estimates of the memory for a message besides its event, and for each byte of a tokenized
+/// Estimates of the memory for a message besides its event, and for each byte of a parsed
 /// statement.
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
 const STATEMENT_EXPANSION: usize = 64;
@@ -69,7 +68,7 @@ pub(super) enum Replayed {
 
 /// The XA transactions of a stream.
 pub(super) struct XaTransactions {
-    endpoint: Endpoint,
+    server: Server,
     /// It differs from that of the stream, which the server would otherwise disconnect.
     replica_id: u32,
     collations: Collations,
@@ -82,9 +81,9 @@ pub(super) struct XaTransactions {
 }
 
 impl XaTransactions {
-    pub(super) fn new(endpoint: Endpoint, replica_id: u32, collations: Collations) -> Self {
+    pub(super) fn new(server: Server, replica_id: u32, collations: Collations) -> Self {
         Self {
-            endpoint,
+            server,
             replica_id,
             collations,
             open: None,
@@ -92,14 +91,6 @@ impl XaTransactions {
             held_bytes: 0,
             committed: None,
         }
-    }
-
-    /// Forgets what it has from a stream that is closed.
-    pub(super) fn clear(&mut self) {
-        self.open = None;
-        self.committed = None;
-        self.held_bytes = 0;
-        self.held.clear();
     }
 
     /// Returns whether the stream must wait for the rest of [`Self::replay`].
@@ -146,8 +137,8 @@ impl XaTransactions {
                 };
                 let replay = match (changes, start) {
                     (Some(changes), _) => Replay::Memory(changes.messages),
-                    (None, Some(start)) => self.read_again(start, position)?,
-                    (None, None) => self.search(0, stream, position)?,
+                    (None, Some(start)) => self.read_again(start)?,
+                    (None, None) => self.search(0, stream)?,
                 };
                 self.committed = Some((xid, replay));
             }
@@ -183,12 +174,9 @@ impl XaTransactions {
         position.prepared.remove(xid);
     }
 
-    /// Opens a second connection to the position's server, and lists its files.
-    fn connect(&self, position: &Position) -> Result<(Vec<Coordinates>, Connection)> {
-        let mut connection = Connection::open(&self.endpoint)?;
-        if Variables::load(&mut connection)?.identity() != position.server {
-            return Err(failed("connections reach different servers"));
-        }
+    /// Opens a second connection to the server, and lists its files.
+    fn connect(&self) -> Result<(Vec<Coordinates>, Connection)> {
+        let mut connection = self.server.connect()?;
         Ok((server::files(&mut connection)?, connection))
     }
 
@@ -201,8 +189,8 @@ impl XaTransactions {
         Ok(Stream::new(binlog, self.collations.clone()))
     }
 
-    fn read_again(&self, start: Coordinates, position: &Position) -> Result<Replay> {
-        let (files, connection) = self.connect(position)?;
+    fn read_again(&self, start: Coordinates) -> Result<Replay> {
+        let (files, connection) = self.connect()?;
         if !files.iter().any(|log| log.file == start.file) {
             return Ok(Replay::Purged);
         }
@@ -214,8 +202,8 @@ impl XaTransactions {
 
     /// Starts a pass over more files than were `searched`, up to the commit that `main` has just
     /// read.
-    fn search(&self, searched: usize, main: &Stream, position: &Position) -> Result<Replay> {
-        let (mut all, connection) = self.connect(position)?;
+    fn search(&self, searched: usize, main: &Stream) -> Result<Replay> {
+        let (mut all, connection) = self.connect()?;
         all.retain(|log| log.number <= main.binlog.coordinates.number);
         if all.len() <= searched {
             return Ok(Replay::Purged);
@@ -263,8 +251,8 @@ impl XaTransactions {
                     .prepared
                     .extend(std::mem::take(&mut search.prepared).into_iter().take(room));
                 replay = match start {
-                    Some(start) => self.read_again(start, position)?,
-                    None => self.search(search.files, main, position)?,
+                    Some(start) => self.read_again(start)?,
+                    None => self.search(search.files, main)?,
                 };
                 None
             }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tailwater_analytics_api::{ColumnMask, ConnectorConfig};
 use tailwater_schema::rest::escape;
 
-use super::Format::{Boolean, List, Names, Number, NumberOrZero, OneOf, Patterns, Secret, Text};
+use super::Format::{Boolean, List, Names, Number, OneOf, Patterns, Secret, Text};
 use super::catalog::{get, optional, required};
 use super::{Errors, Property, transforms};
 
@@ -76,8 +76,6 @@ pub(super) const MYSQL_SOURCE: &[Property] = &[
     optional("database.exclude.list", "cdc.exclude_schemas", Patterns, "The databases to leave out."),
     optional("bigint.unsigned.handling.mode", "", OneOf(&["long"]), "A BIGINT UNSIGNED is a 64-bit integer.").or("long"),
     optional("database.ssl.mode", "", OneOf(&["disabled", "required", "verify_ca", "verify_identity", "disable", "trust", "verify-ca", "verify-full"]), "TLS, which by default is verified unless the server is local."),
-    optional("global.lock", "cdc.global_lock", Boolean, "Whether a snapshot may take the global read lock, which can stall other queries.").or("false"),
-    optional("verify.interval.ms", "cdc.verify_interval_ms", NumberOrZero, "The time between full reads of each table, which find writes with sql_log_bin=0. 0 turns them off.").or("86400000"),
     optional("ignore.cascades", "cdc.ignore_cascades", Boolean, "Whether to accept that changes by cascading foreign keys are missing.").or("false"),
 ];
 

@@ -58,7 +58,6 @@ enum Format {
     Code,
     /// A positive integer.
     Number,
-    NumberOrZero,
     Boolean,
     List,
     /// A list of regular expressions, which ignore case.
@@ -88,8 +87,6 @@ enum ValueError {
     Credential,
     #[error("expected a positive integer")]
     NotPositive,
-    #[error("expected a positive integer or 0")]
-    NotPositiveOrZero,
     #[error("expected true or false")]
     NotBoolean,
     #[error("it has an invalid regular expression: {0}")]
@@ -140,10 +137,6 @@ impl Format {
                 .map_err(|_| ValueError::NotPositive)?
                 .get()
                 .into(),
-            Self::NumberOrZero => trimmed
-                .parse::<u64>()
-                .map_err(|_| ValueError::NotPositiveOrZero)?
-                .into(),
             Self::Boolean => trimmed
                 .parse::<bool>()
                 .map_err(|_| ValueError::NotBoolean)?
@@ -188,7 +181,7 @@ fn definition(name: &str, property: Option<&Property>) -> Value {
     let format = property.map_or(Format::Text, |property| property.format);
     let value_type = match format {
         Format::Text | Format::Code | Format::OneOf(_) => "STRING",
-        Format::Number | Format::NumberOrZero => "LONG",
+        Format::Number => "LONG",
         Format::Boolean => "BOOLEAN",
         Format::List | Format::Patterns | Format::Names => "LIST",
         Format::Secret => "PASSWORD",
