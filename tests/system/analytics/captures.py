@@ -4,7 +4,6 @@ import json
 import re
 
 from system.harness.deployment import unique
-from system.harness.waiting import wait_until
 
 PASSWORD = "pa55 wörd"
 LARGE_TEXT = "(SELECT string_agg(md5(i::text), '') FROM generate_series(1, 300) i)"
@@ -87,6 +86,61 @@ def comparable(message, prefix):
     return parts, [it for it in message.headers() or [] if not it[0].startswith("__debezium.context.")]
 
 
+def payload(data):
+    value = json.loads(data)
+    return value.get("payload", value)
+
+
+def marker(message):
+    """Returns the content of a marker, or None for any other record."""
+    header = dict(message.headers() or []).get("__tailwater.marker")
+    return header and json.loads(header)
+
+
+def operations(messages):
+    """Returns each event's `op`, with `[` and `]` around a reload, and `~` for a change of columns."""
+    symbols = {"reload-start": "[", "reload-end": "]", "columns": "~"}
+    letters = []
+    for message in messages:
+        if content := marker(message):
+            letters.append(symbols[content["type"]])
+        elif message.value():
+            letters.append(payload(message.value())["op"])
+    return "".join(letters)
+
+
+def replay(messages):
+    """Returns the rows that a reader of these JSON records and markers ends up with."""
+    rows, is_reloading = {}, False
+    for message in messages:
+        match marker(message):
+            case {"type": "reload-start"}:
+                rows, is_reloading = {}, True
+            case {"type": "reload-end"}:
+                is_reloading = False
+            case {"type": "columns"} as changes:
+                template = payload(dict(message.headers())["__tailwater.template"])["after"]
+                rows = {key: change_columns(row, changes, template) for key, row in rows.items()}
+            case None if message.value():
+                event = payload(message.value())
+                key = json.dumps(payload(message.key())) if message.key() else message.offset()
+                if event["op"] == "t":
+                    rows = {}
+                elif event["op"] == "d":
+                    rows.pop(key, None)
+                else:
+                    rows[key] = event["after"]
+    assert not is_reloading
+    return list(rows.values())
+
+
+def change_columns(row, changes, template):
+    renamed = changes.get("renamed", {})
+    kept = {renamed.get(name, name): value for name, value in row.items() if name not in changes.get("dropped", [])}
+    filled = {name: template[name] for name in changes.get("filled", [])}
+    return dict.fromkeys(template) | kept | filled
+
+
 class Database:
     """A new database, whose tables the user `cdc` owns. The job that captures it has the same name."""
 
@@ -164,69 +218,30 @@ class Database:
         self.wait_for_failure(says)
         self.cli.run(*re.findall("`tailwater (.*?)`", self.wait(bool)["error"])[choice].split())
 
-    def check_ddl_repeats_rows_only_on_request(self):
-        """Alters the captured table `t`, which has one row and the column `v`."""
+    def wait_for_warning(self, says):
+        return self.wait(lambda status: any(says in warning for warning in status["source"]["warnings"]))
 
-        def operations():
-            return "".join(op for op, _ in self.changes("t"))
+    def wait_for_pause(self, says):
+        """Waits until a table is paused for this reason, and checks that the job continues."""
+        status = self.wait_for_warning(says)
+        assert status["state"] == "running" and status["source"]["paused_tables"]
 
-        self.sql("ALTER TABLE t ADD w int NOT NULL DEFAULT 7; ALTER TABLE t DROP v; INSERT INTO t VALUES (2, 2)")
-        assert operations() == "rc" and "added with a default" in self.warnings()
-        self.sql("ALTER TABLE t RENAME COLUMN w TO x")
-        self.wait_for_failure("--auto-snapshot")
-        self.command("resume")
-        self.follow_advice("cdc snapshot", choice=1)
-        assert operations() == "rctrr" and "may differ" not in self.warnings()
-        self.sql("ALTER TABLE t RENAME COLUMN x TO y; DELETE FROM t WHERE id = 2")
-        self.follow_advice("--auto-snapshot")
-        assert operations() == "rctrrdr" and self.changes("t")[-1][1] == {"id": 1, "y": 7}
-        assert "read again" not in self.command("status")
-
-    def check_added_columns_reach_the_lake(self, lake, *definitions):
-        """Adds columns with these definitions and common ones, and changes no row."""
-        self.sql(
-            "CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1), (2, 2); CREATE TABLE u (id int PRIMARY KEY); INSERT INTO u VALUES (1)"
-        )
-        self.post(f"{self.schema}.t", f"{self.schema}.u").ok(201)
+    def catch_up(self):
+        """Waits until no table is paused, and the topics have everything that has been committed."""
+        self.wait(lambda status: not status["source"]["paused_tables"])
         self.command("status", "--wait")
-        tables = lake.caught_up(lake.create(self.topic("t"), lake.mutable_formats(), mode="merge"))
-        added = {f"c{index}": f"ADD c{index} {it}" for index, it in enumerate([*definitions, "int DEFAULT 7"])}
-        for column, clause in (added | {"v": "DROP v; ALTER TABLE t ADD v int"}).items():
-            self.sql(f"ALTER TABLE t {clause}")
-            self.command("status", "--wait")
-            for table in lake.caught_up(tables):
-                assert table.select("id", column) == self.sql(f"SELECT id, {column} FROM t ORDER BY id")
-        assert len(self.changes("u")) == 1 and "may differ" not in self.warnings()
-
-    def check_interrupted_refill(self, large_text):
-        """Stops at the second row of reading `t` again, and changes rows before it continues."""
-        self.sql("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2), (3)")
-        self.post(f"{self.schema}.t").ok(201)
-        self.command("status", "--wait")
-        self.sql(f"ALTER TABLE t ADD s {large_text}")
-        self.wait_for_failure("max.message.bytes")
-        self.sql("DELETE FROM t WHERE id = 1; ALTER TABLE t DROP s; INSERT INTO t VALUES (4)")
-        self.command("resume")
-        assert " ".join(f"{op}{row['id']}" for op, row in self.changes("t")) == "r1 r2 r3 r1 d1 c4 r2 r3 r4"
-
-    def check_snapshot_yields(self):
-        """Alters the large table `t` during its snapshot."""
-        self.post(f"{self.schema}.t").ok(201)
-        self.wait(lambda status: status["records_written"])
-        self.sql("ALTER TABLE t ADD b int")
-        wait_until(
-            "the job has yielded",
-            lambda: "let another session alter" in self.service.log.read_text().partition(self.name)[2],
-        )
 
     def topic(self, table):
         return f"{self.name}.{self.schema}.{table}"
 
     def messages(self, table):
-        self.command("status", "--wait")
+        self.catch_up()
         return self.service.broker.consume(self.topic(table))
 
     def changes(self, table):
         """Returns the operation, and the row after it or else before it, without tombstones."""
         values = (json.loads(it.value()) for it in self.messages(table) if it.value())
         return [(it["op"], it["after"] or it["before"]) for it in (it.get("payload", it) for it in values)]
+
+    def operations(self, table):
+        return operations(self.messages(table))

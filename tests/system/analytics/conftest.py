@@ -2,7 +2,7 @@ import functools
 
 import pytest
 
-from system.analytics.captures import PASSWORD, Database
+from system.analytics.captures import Database
 from system.analytics.indexes import Indexes
 from system.analytics.jobs import Jobs
 from system.analytics.lake import Lake
@@ -87,9 +87,7 @@ def lake(service, lakehouse, cleanup):
 
 @pytest.fixture(scope="module")
 def database_server():
-    with Postgres(wal_level="logical") as server:
-        with server.connect() as connection:
-            connection.execute(f"CREATE ROLE cdc LOGIN REPLICATION PASSWORD '{PASSWORD}'")
+    with Postgres.ready() as server:
         yield server
 
 

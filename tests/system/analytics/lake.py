@@ -53,10 +53,26 @@ class Iceberg(Table):
     def read(self):
         return self.load().scan().to_arrow()
 
+    def versions(self, name):
+        """Returns a column's values in each snapshot, the oldest first."""
+        table = self.load()
+        snapshots = sorted(table.snapshots(), key=lambda snapshot: snapshot.sequence_number)
+        scans = [table.scan(snapshot_id=snapshot.snapshot_id, selected_fields=(name,)) for snapshot in snapshots]
+        return [scan.to_arrow()[name].to_pylist() for scan in scans]
+
 
 class Delta(Table):
     def settings(self):
         return {"delta": self.location}
+
+    def versions(self, name):
+        """Returns a column's values in each version, the oldest first."""
+        table = self.load()
+        values = []
+        for version in range(table.version() + 1):
+            table.load_as_version(version)
+            values.append(table.to_pyarrow_table(engine="datafusion")[name].to_pylist())
+        return values
 
     def load(self):
         return DeltaTable(self.location, storage_options=self.server.client_environment() if self.in_bucket else None)

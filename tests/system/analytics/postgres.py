@@ -8,22 +8,53 @@ import tempfile
 from pathlib import Path
 
 import psycopg
+import pytest
 
+from system.analytics.captures import PASSWORD
 from system.harness import installation
 from system.harness.ports import free_port
 
 
 class Postgres(contextlib.AbstractContextManager):
-    """A running server with TLS. Only `postgres` needs no password."""
+    """A running server with TLS. Only `postgres` needs no password. It is Debian's version, or conda-forge's with `is_newest`."""
 
-    def __init__(self, **settings):
-        self.user, self.port, self.directory = (
-            "nobody" if os.geteuid() == 0 else None,
-            free_port(),
-            Path(tempfile.mkdtemp()),
-        )
+    def __init__(self, is_newest=False, standby_of=None, **settings):
+        self.user = "nobody" if os.geteuid() == 0 else None
+        self.port = free_port()
+        self.directory = Path(tempfile.mkdtemp())
+        self.certificate = self.directory / "data/server.crt"
+        self.programs = self.find_newest() if is_newest else max(Path("/usr/lib/postgresql").glob("*/bin"))
         if self.user:
             shutil.chown(self.directory, self.user)
+
+        if standby_of:
+            source = f"host=127.0.0.1 port={standby_of.port} user=postgres dbname=postgres"
+            self.run("pg_basebackup", "-d", source, "-D", "data", "-R", "-C", "-S", "standby", "-c", "fast", "-N")
+        else:
+            self.create_files()
+
+        defaults = {"port": self.port, "unix_socket_directories": "", "timezone": "UTC", "ssl": "on", "fsync": "off"}
+        lines = [f"{key} = '{value}'\n" for key, value in (defaults | settings).items()]
+        (self.directory / "data/postgresql.conf").write_text("".join(lines))
+        self.run("pg_ctl", "start", "-l", "log")
+
+    @classmethod
+    @contextlib.contextmanager
+    def ready(cls, **settings):
+        """Starts a server that the user `cdc` can capture."""
+        with cls(wal_level="logical", **settings) as server:
+            with server.connect() as connection:
+                connection.execute(f"CREATE ROLE cdc LOGIN REPLICATION PASSWORD '{PASSWORD}'")
+            yield server
+
+    @staticmethod
+    def find_newest():
+        programs = installation.NEWEST_POSTGRES / "env/bin"
+        if not programs.exists():
+            pytest.skip("the newest PostgreSQL is installed with micromamba")
+        return programs
+
+    def create_files(self):
         self.run("initdb", "--no-sync", "--auth=trust", "--username=postgres", "--locale=C.UTF-8")
         self.run(
             "openssl",
@@ -33,31 +64,25 @@ class Postgres(contextlib.AbstractContextManager):
             "-addext",
             "basicConstraints=CA:FALSE",
         )
-        self.certificate = self.directory / "data/server.crt"
-        (self.directory / "data/pg_hba.conf").write_text("host all postgres all trust\nhost all all all md5\n")
-        settings = {
-            "port": self.port,
-            "unix_socket_directories": "",
-            "timezone": "UTC",
-            "ssl": "on",
-            "fsync": "off",
-            **settings,
-        }
-        (self.directory / "data/postgresql.conf").write_text(
-            "".join(f"{key} = '{value}'\n" for key, value in settings.items())
-        )
-        self.run("pg_ctl", "start", "-l", "log")
+        rules = ["host all postgres all trust", "host replication postgres all trust", "host all all all md5"]
+        (self.directory / "data/pg_hba.conf").write_text("\n".join(rules) + "\n")
 
     def __exit__(self, *_):
-        self.run("pg_ctl", "stop", "-m", "immediate")
+        if (self.directory / "data/postmaster.pid").exists():
+            self.stop("immediate")
         shutil.rmtree(self.directory)
 
     def run(self, *command):
-        programs = max(Path("/usr/lib/postgresql").glob("*/bin/initdb")).parent
-        environment = {"PATH": f"{programs}:{os.environ['PATH']}", "PGDATA": str(self.directory / "data")}
-        subprocess.run(
-            command, user=self.user, cwd=self.directory, env=environment, check=True, stdout=subprocess.DEVNULL
-        )
+        environment = {"PATH": f"{self.programs}:{os.environ['PATH']}", "PGDATA": str(self.directory / "data")}
+        if self.user:
+            # The server refuses to run as root, and its programs can be below root's home directory.
+            identity = [f"--reuid={self.user}", "--regid=65534", "--clear-groups"]
+            capabilities = ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]
+            command = ["setpriv", *identity, *capabilities, *command]
+        subprocess.run(command, cwd=self.directory, env=environment, check=True, stdout=subprocess.DEVNULL)
+
+    def stop(self, mode):
+        self.run("pg_ctl", "stop", "-m", mode)
 
     def debezium_settings(self, database):
         return {

@@ -8,7 +8,7 @@ from confluent_kafka.schema_registry import SchemaRegistryClient
 from confluent_kafka.schema_registry.avro import AvroDeserializer
 from confluent_kafka.serialization import SerializationContext
 
-from system.analytics.captures import LARGE_TEXT, PASSWORD, comparable
+from system.analytics.captures import LARGE_TEXT, PASSWORD, comparable, marker
 from system.analytics.lake import UNCHANGED
 from system.analytics.postgres import Postgres, debezium
 from system.harness.waiting import wait_until
@@ -24,7 +24,7 @@ def test_follows_rows_columns_and_new_tables(broker, service, database):
     database.sql(
         'CREATE TABLE "P q" (id int PRIMARY KEY) PARTITION BY RANGE (id); CREATE TABLE low PARTITION OF "P q" FOR VALUES FROM (0) TO (9); INSERT INTO low VALUES (1)'
     )
-    database.capture("public.t", "--auto-snapshot")
+    database.capture("public.t")
     database.sql(
         "ALTER TABLE t ADD b int; UPDATE t SET a = 'y'; ALTER TABLE t DROP a; UPDATE t SET id = 2, b = 5; ALTER TABLE t ALTER b SET NOT NULL; TRUNCATE t"
     )
@@ -37,13 +37,8 @@ def test_follows_rows_columns_and_new_tables(broker, service, database):
         ("t", None),
     ]
     database.sql('CREATE TABLE high PARTITION OF "P q" DEFAULT; UPDATE "P q" SET id = 10; TRUNCATE low')
-    assert database.changes("P_q") == [
-        ("r", {"id": 1}),
-        ("d", {"id": 1}),
-        ("c", {"id": 10}),
-        ("t", None),
-        ("r", {"id": 10}),
-    ]
+    assert database.operations("P_q") == "rdc[r]" and database.changes("P_q")[-1] == ("r", {"id": 10})
+    assert "generated columns of public.t are not captured: twice" in database.warnings()
     assert "read again" not in database.command("status")
     assert b"Retained log" in request("GET", f"{service.console}/cdc?name={database.name}").body
     database.cli.run("cdc", "delete", database.name, says="--execute")
@@ -70,6 +65,7 @@ def test_avro_is_read_by_a_stock_client_and_evolves(service, database):
             for name, part in (("key", it.key()), ("value", it.value()))
         ]
         for it in database.messages("types")
+        if it.value()
     ]
     key, value = records[4]
     expected = {
@@ -81,10 +77,8 @@ def test_avro_is_read_by_a_stock_client_and_evolves(service, database):
         "gr_u00f6_u00dfe": 3,
     }
     assert (key, value["op"], {name: value["after"][name] for name in expected}) == ({"id": 1}, "u", expected)
-    # Otherwise the check of the catalog can stop the job before the registry does.
-    database.command("alter", "--auto-snapshot")
-    database.sql("ALTER TABLE types ALTER integer TYPE text; DELETE FROM types")
-    database.wait_for_failure("changed incompatibly")
+    database.sql("ALTER TABLE types ALTER integer TYPE text")
+    database.wait_for_pause("changed incompatibly")
 
 
 def test_creation_prints_the_statements_that_fix_the_database(cli, database):
@@ -146,7 +140,7 @@ def test_verifies_tls_and_is_managed_by_apply(broker, service, cli, database):
     file.write_text(json.dumps({"cdc": {database.name: settings | {"on_error": "skip"}}}))
     cli.run("apply", "-f", file)
     database.command("resume")
-    assert database.changes("t") == [("t", None)]
+    assert database.operations("t") == "~[~]"
     assert database.sql(
         "SELECT bool_and(ssl) FROM pg_stat_ssl JOIN pg_stat_activity USING (pid) WHERE usename = 'cdc' AND datname = current_database()"
     ) == [(True,)]
@@ -178,5 +172,6 @@ def test_records_equal_debeziums(broker, database):
             120,
         )
     for table, topic in topics.items():
-        for ours, theirs in zip(database.messages(table), broker.consume(topic), strict=True):
+        events = [message for message in database.messages(table) if not marker(message)]
+        for ours, theirs in zip(events, broker.consume(topic), strict=True):
             assert comparable(ours, database.name) == comparable(theirs, "oracle")

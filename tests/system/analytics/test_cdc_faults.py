@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from system.analytics.captures import LARGE_TEXT
+from system.analytics.captures import LARGE_TEXT, operations, replay
 from system.analytics.processors import signal_workers, suspended
 from system.harness.waiting import wait_until
 
@@ -22,40 +22,51 @@ def service(new_service, lakehouse):
     return service.start()
 
 
-def test_interrupted_snapshot_removes_the_rows_that_are_gone(database):
+def test_bad_row_pauses_only_its_table_until_it_is_corrected(cli, database):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY, n numeric); CREATE TABLE other (id int PRIMARY KEY)")
+    database.sql("INSERT INTO t VALUES (1, 1), (2, 2); INSERT INTO other VALUES (1)")
+    database.capture("public.t,public.other", "--decimals", "precise")
+
+    database.sql("INSERT INTO t VALUES (3, 'NaN'); DELETE FROM t WHERE id = 1; INSERT INTO other VALUES (2)")
+    database.wait_for_pause("public.t is paused: cannot capture the row with id=3: column n")
+    cli.run("cdc", "status", database.name, "--wait", status=1, says="public.t is paused")
+    assert operations(database.service.broker.consume(database.topic("other"))) == "rc"
+
+    # The paused table holds back no log.
+    [(end,)] = database.sql("SELECT pg_current_wal_flush_lsn()")
+    wait_until("the slot advances", lambda: database.sql(f"SELECT confirmed_flush_lsn >= '{end}' {SLOT}") == [(True,)])
+
+    database.sql("UPDATE t SET n = 'Infinity' WHERE id = 3; COMMIT; UPDATE t SET n = 3 WHERE id = 3")
+    assert database.operations("t") == "rr[rr]"
+    assert [row["id"] for row in replay(database.messages("t"))] == [2, 3]
+
+
+def test_new_settings_resume_a_paused_snapshot(database):
     database.sql("CREATE TABLE t (id int PRIMARY KEY, n numeric); INSERT INTO t VALUES (1, 1), (2, 2), (3, 'NaN')")
     with database.server.connect(database.name) as older, older.transaction():
         older.execute("INSERT INTO t VALUES (4, 4)")
         database.post("public.t").ok(201)
         assert database.wait(lambda status: status["source"]["snapshot"])["source"]["snapshot"]["table"] is None
-    database.wait_for_failure("id=3: column n")
-    database.sql("DELETE FROM t WHERE id = 1; UPDATE t SET id = 5 WHERE id = 2")
+    database.wait_for_pause("id=3: column n")
+
+    database.sql("DELETE FROM t WHERE id = 1")
     database.command("alter", "--text-columns", "public.t.n")
-    assert [(op, row["id"]) for op, row in database.changes("t")] == [
-        ("r", 1),
-        ("r", 2),
-        ("d", 1),
-        ("d", 2),
-        ("r", 3),
-        ("r", 4),
-        ("r", 5),
-    ]
+    assert replay(database.messages("t")) == [{"id": 2, "n": "2"}, {"id": 3, "n": "NaN"}, {"id": 4, "n": "4"}]
 
 
-def test_continues_inside_a_transaction_after_too_large_a_row(database):
+def test_skips_too_large_a_row_inside_a_log_record(database):
     database.sql("CREATE TABLE t (id int PRIMARY KEY, s text, unknown tsvector DEFAULT 'a')")
-    database.capture("public.t")
-    # COPY puts several rows in one log record.
-    with (
-        database.server.connect(database.name) as connection,
-        connection.cursor().copy("COPY t (id, s) FROM STDIN") as copy,
-    ):
-        for number in range(5):
-            copy.write_row((number, "x" * (2 << 20) * (number == 2)))
-    database.wait_for_failure("max.message.bytes")
+    database.capture("public.t", "--on-error", "skip")
+
+    # COPY puts several rows in one log record. Only the row over 16 MiB is too large.
+    sizes = [0, 2 << 20, 17 << 20, 0]
+    with database.server.connect(database.name) as connection:
+        with connection.cursor().copy("COPY t (id, s) FROM STDIN") as copy:
+            for number, size in enumerate(sizes):
+                copy.write_row((number, "x" * size))
     database.server.restart("immediate")
-    database.command("alter", "--on-error", "skip")
-    assert database.changes("t") == [("c", {"id": it, "s": "", "unknown": "'a'"}) for it in (0, 1, 3, 4)]
+
+    assert [(row["id"], len(row["s"])) for _, row in database.changes("t")] == [(0, 0), (1, 2 << 20), (3, 0)]
     assert database.wait(bool)["records_rejected"] == 1
 
 
@@ -76,7 +87,7 @@ def test_slot_advances_beside_busy_tables_and_a_paused_job_shows_what_it_retains
 @pytest.mark.parametrize(
     "accident, says",
     [
-        (f"SELECT pg_drop_replication_slot(slot_name) {SLOT}", "no longer exists"),
+        (f"SELECT pg_drop_replication_slot(slot_name) {SLOT}", "does not exist"),
         pytest.param(
             f"SELECT pg_replication_slot_advance(slot_name, pg_current_wal_lsn()) {SLOT}",
             "has advanced",
@@ -89,32 +100,13 @@ def test_slot_advances_beside_busy_tables_and_a_paused_job_shows_what_it_retains
             "invalidated",
             marks=pytest.mark.slow,
         ),
-        pytest.param(
-            "ALTER PUBLICATION {0} DROP TABLE t; DELETE FROM t; ALTER PUBLICATION {0} ADD TABLE t",
-            "missed changes",
-            marks=pytest.mark.slow,
-        ),
-        pytest.param(
-            "ALTER PUBLICATION {0} SET (publish = ''); DELETE FROM t; ALTER PUBLICATION {0} SET (publish = 'insert,update,delete,truncate')",
-            "missed changes",
-            marks=pytest.mark.slow,
-        ),
         pytest.param("DROP PUBLICATION {0}; DELETE FROM t", "has been dropped", marks=pytest.mark.slow),
-        pytest.param("ALTER TABLE t ALTER id TYPE text; DELETE FROM t", "key of table", marks=pytest.mark.slow),
-        pytest.param(
-            "DROP TABLE t; CREATE TABLE t (id int PRIMARY KEY, n int); ALTER TABLE t OWNER TO cdc",
-            "has been replaced",
-            marks=pytest.mark.slow,
-        ),
-        pytest.param(
-            "ALTER TABLE t DROP CONSTRAINT t_pkey, ADD PRIMARY KEY (n)", "key of table", marks=pytest.mark.slow
-        ),
     ],
     ids=lambda it: it.split()[-1],
 )
 def test_gap_stops_it_until_a_new_snapshot(database, accident, says):
     database.sql("CREATE TABLE t (id int PRIMARY KEY, n int)")
-    database.capture("public.t", "--auto-snapshot")
+    database.capture("public.t")
     database.command("pause")
     wait_until("the slot is free", lambda: database.sql(f"SELECT active {SLOT}") == [(False,)])
     for statement in ["INSERT INTO t VALUES (1, 1)", *accident.format(f"tailwater_{database.name}").split(";")]:
@@ -123,9 +115,8 @@ def test_gap_stops_it_until_a_new_snapshot(database, accident, says):
     database.wait_for_failure(says)
     database.command("snapshot", "--all")
     database.command("status", "--wait")
-    expected = ["t", *("r" for _ in database.sql("SELECT id FROM t")), "c"]
     database.sql("INSERT INTO t VALUES (2, 2)")
-    assert [op for op, _ in database.changes("t")][-len(expected) :] == expected
+    assert replay(database.messages("t")) == [row for (row,) in database.sql("SELECT to_json(t) FROM t ORDER BY id")]
 
 
 @pytest.mark.parametrize(
@@ -169,7 +160,7 @@ def test_lake_tables_equal_the_database_after_kills(broker, service, database, l
                 ";".join([*pick.choices(statements, k=3), "INSERT INTO log SELECT FROM generate_series(1, 30)"])
             )
         database.wait(lambda status: status["records_written"] > written)
-    keys = [it.key() for it in database.messages("log")]
+    keys = [message.key() for message in database.messages("log") if message.value()]
     assert len(keys) == len(set(keys)) == 300 * kills
     for table in lake.caught_up(tables):
         assert table.select(*columns) == database.sql(
@@ -187,9 +178,3 @@ def test_suspended_instance_is_replaced_and_adds_nothing(service, start_service,
         other.wait_for_job("cdc", database.name, lambda job: job["status"]["records_written"] == 1)
     database.sql("INSERT INTO t DEFAULT VALUES")
     assert database.changes("t") == [("c", {"id": 1}), ("c", {"id": 2})]
-
-
-@pytest.mark.slow
-def test_snapshot_yields_to_a_migration(database):
-    database.sql("CREATE TABLE t AS SELECT generate_series(1, 2000000) a; ALTER TABLE t REPLICA IDENTITY FULL")
-    database.check_snapshot_yields()

@@ -1,6 +1,5 @@
 """Lake tables, queries and views of a capture's topic equal the database, or something fails."""
 
-import json
 import re
 
 import pyarrow.parquet
@@ -14,67 +13,6 @@ from system.harness.waiting import wait_until
 pytestmark = pytest.mark.brokers("standalone")
 
 PLAIN = "CREATE TABLE {0} (id int PRIMARY KEY, v int); INSERT INTO {0} VALUES (1, 1)"
-PARTITIONED = "CREATE TABLE {0} (id serial PRIMARY KEY, v int DEFAULT 0) PARTITION BY LIST (id); CREATE TABLE {0}1 PARTITION OF {0} FOR VALUES IN (1); INSERT INTO {0} VALUES (1, 1)"
-NEW_PARTITION = "CREATE TABLE {0}2 PARTITION OF {0} DEFAULT; INSERT INTO {0} VALUES (2, 2)"
-# A table, its change, and the operations that follow the first snapshot.
-UNLOGGED_CHANGES = {
-    "renamed": (PLAIN, "ALTER TABLE {0} RENAME v TO w; INSERT INTO {0} VALUES (2, 2)", "crr"),
-    "retyped": (PLAIN, "ALTER TABLE {0} ALTER v TYPE text", "r"),
-    "rewritten": (PLAIN, "ALTER TABLE {0} ALTER v TYPE int USING v + 1", "r"),
-    "rekeyed": (PLAIN, "ALTER TABLE {0} ALTER id TYPE int USING id + 1", "tr"),
-    "defaulted": (PLAIN, "ALTER TABLE {0} ADD w int DEFAULT 1", "r"),
-    "numbered": (PLAIN, "ALTER TABLE {0} ADD w serial", "r"),
-    "readded": (PLAIN, "ALTER TABLE {0} DROP v, ADD v int", "r"),
-    "backfilled": (PLAIN, "ALTER TABLE {0} ADD w int; UPDATE {0} SET w = 5; ALTER TABLE {0} RENAME w TO x", "ur"),
-    "relabeled": (
-        PLAIN + "; CREATE TYPE e AS ENUM ('a'); ALTER TABLE {0} ADD e e DEFAULT 'a'",
-        "ALTER TYPE e RENAME VALUE 'a' TO 'b'",
-        "r",
-    ),
-    "attached": (
-        PARTITIONED,
-        "CREATE TABLE {0}2 (LIKE {0}); INSERT INTO {0}2 VALUES (2, 2); ALTER TABLE {0} ATTACH PARTITION {0}2 DEFAULT",
-        "rr",
-    ),
-    "inherited": (PARTITIONED, "ALTER TABLE {0} ADD w int DEFAULT 1", "r"),
-    "dropped": (PARTITIONED, "DROP TABLE {0}1", "t"),
-    "transient": (PARTITIONED, NEW_PARTITION + "; DROP TABLE {0}2", "ctr"),
-    "clustered": (PLAIN, "CLUSTER {0} USING {0}_pkey", ""),
-    "constrained": (PLAIN, "ALTER TABLE {0} ALTER v SET NOT NULL, ALTER v SET DEFAULT 3", ""),
-    "extended": (PARTITIONED, NEW_PARTITION, "c"),
-    "prepared": (PARTITIONED, "CREATE TABLE {0}2 (LIKE {0}); ALTER TABLE {0} ATTACH PARTITION {0}2 DEFAULT", ""),
-    "emptied": (PARTITIONED, "TRUNCATE {0}", "t"),
-}
-TYPED = """CREATE TYPE {0}_e AS ENUM ('a', 'NULL', '', '{{', '[', ' "(,\\'); CREATE DOMAIN {0}_d AS {0}_e[]; CREATE TYPE {0}_r AS RANGE (subtype = {0}_e);
-    CREATE TYPE {0}_c AS (n int, e {0}_e, d {0}_d, r {0}_r, m {0}_r_multirange); CREATE TABLE {0} (id int PRIMARY KEY, v {0}_%s); INSERT INTO {0} VALUES (1)"""
-TYPO = "ALTER TYPE {0}_e ADD VALUE 'typo'; COMMIT; UPDATE {0} SET v = %s; ALTER TYPE {0}_e RENAME VALUE 'typo' TO 'b'"
-HIDDEN_CHANGES = {
-    "typo": (TYPED % "e", TYPO % "'typo'", "ur"),
-    "nested_typo": (TYPED % "c[]", TYPO % "ARRAY['(,,{{typo}},,)'::{0}_c]", "ur"),
-    "bound_typo": (TYPED % "r_multirange", TYPO % "'{{[a,typo)}}'", "ur"),
-    "in_domain": (TYPED % "d", "ALTER TYPE {0}_e RENAME VALUE 'a' TO 'b'", "r"),
-    "narrowed": (TYPED % "c", "ALTER TYPE {0}_c DROP ATTRIBUTE n", "r"),
-    "widened": (TYPED % "c[]", "ALTER TYPE {0}_c ADD ATTRIBUTE x int", "r"),
-    "readded": (
-        PLAIN,
-        "ALTER TABLE {0} ADD n int; UPDATE {0} SET n = 5; ALTER TABLE {0} DROP n; ALTER TABLE {0} ADD n int",
-        "ur",
-    ),
-    "ungenerated": (
-        PLAIN + "; ALTER TABLE {0} ADD g int GENERATED ALWAYS AS (id * 2) STORED",
-        "ALTER TABLE {0} ALTER g DROP EXPRESSION",
-        "r",
-    ),
-    "generated": (PLAIN, "ALTER TABLE {0} DROP v, ADD v int GENERATED ALWAYS AS (id * 2) STORED", "r"),
-    "new_column": (PLAIN, "ALTER TABLE {0} DROP v, ADD n int; UPDATE {0} SET n = 5", "u"),
-    "reused_label": (TYPED % "e", TYPO % "'typo'" + "; ALTER TYPE {0}_e ADD VALUE 'typo'", "ur"),
-    "new_label": (
-        TYPED % "c[]",
-        """ALTER TYPE {0}_e ADD VALUE 'b' BEFORE 'a'; COMMIT; UPDATE {0} SET v = '(,,"[0:0][1:2]={{{{a,NULL}}}}",empty,{{}})'::{0}_c ||
-        ARRAY(SELECT (1, e, ARRAY[e], {0}_r(e, NULL), {0}_r_multirange({0}_r(e, e, '[]')))::{0}_c FROM unnest(enum_range(NULL::{0}_e)) e)""",
-        "u",
-    ),
-}
 
 
 @pytest.fixture(scope="module")
@@ -82,53 +20,6 @@ def service(new_service, lakehouse):
     service = new_service()
     service.environment |= lakehouse.client_environment()
     return service.start()
-
-
-@pytest.mark.parametrize(
-    "changes", [UNLOGGED_CHANGES, pytest.param(HIDDEN_CHANGES, marks=pytest.mark.slow)], ids=["plain", "hidden"]
-)
-@pytest.mark.parametrize("is_paused", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_reads_a_table_again_after_a_change_that_is_not_logged(broker, database, is_paused, changes):
-    database.sql(";".join(it[0].format(name) for name, it in changes.items()))
-    database.capture(",".join(f"public.{it}" for it in changes), "--encoding", "schemaless-json", "--auto-snapshot")
-    if is_paused:
-        database.command("pause")
-        wait_until(
-            "the slot is free",
-            lambda: (
-                database.sql("SELECT active FROM pg_replication_slots WHERE database = current_database()")
-                == [(False,)]
-            ),
-        )
-    database.sql(";".join(it[1].format(name) for name, it in changes.items()))
-    if is_paused:
-        database.command("resume")
-    database.command("status", "--wait")
-    events = {name: [json.loads(it.value()) for it in broker.consume(database.topic(name))] for name in changes}
-    assert {name: "".join(it["op"] for it in each[1:]) for name, each in events.items()} == {
-        name: it[2] for name, it in changes.items()
-    }
-    # Composite values are text in the topic, and objects in `to_json`.
-    for name, each in events.items() if changes is UNLOGGED_CHANGES else ():
-        rows = {}
-        for event in each:
-            rows = rows | {event["after"]["id"]: (event["after"],)} if event["after"] else {}
-        assert list(rows.values()) == database.sql(f"SELECT to_json(t) FROM {name} t ORDER BY id")
-
-
-def test_ddl_repeats_rows_only_on_request(database):
-    database.sql(PLAIN.format("t"))
-    database.capture("public.t", "--auto-snapshot=false")
-    database.check_ddl_repeats_rows_only_on_request()
-
-
-@pytest.mark.slow
-def test_added_columns_reach_the_lake(database, lake):
-    database.check_added_columns_reach_the_lake(
-        lake, "int GENERATED ALWAYS AS IDENTITY", "text DEFAULT md5(random()::text)"
-    )
-    database.sql("ALTER TABLE t ADD late serial")
-    assert database.changes("t")[-1][1]["late"] == 2
 
 
 @pytest.mark.slow
@@ -175,88 +66,6 @@ def test_sink_names_a_dropped_column(service, database, lake, encoding):
     assert all(it.select("id", "v") == [(1, None), (2, None)] for it in lake.caught_up(tables))
     tables = lake.create(database.topic("t"), [Delta(lake)], mode="merge", exclude=["v"])
     assert warnings() == [None] and "v" not in tables[0].read().column_names
-
-
-@pytest.mark.slow
-def test_interrupted_refill_starts_again(database):
-    database.sql("CREATE SEQUENCE n MINVALUE 0")
-    database.check_interrupted_refill("text DEFAULT repeat('x', nextval('n')::int * 2000000)")
-
-
-@pytest.mark.slow
-def test_stream_continues_while_a_refill_waits_for_another_transaction(database):
-    database.sql(PLAIN.format("t"))
-    database.capture("public.t", "--auto-snapshot")
-    with database.server.connect() as other, other.transaction():
-        other.execute("SELECT pg_current_xact_id()")
-        database.sql("ALTER TABLE t ADD w int DEFAULT 7")
-        database.wait(lambda status: status["source"]["snapshot"])
-        assert "read again" in database.warnings()
-        for count in (2, 3):
-            database.sql(f"INSERT INTO t VALUES ({count})")
-            database.wait(lambda status: status["records_written"] == count)
-    assert "".join(op for op, _ in database.changes("t")) == "rccrrr"
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("is_paused", [False, True])
-def test_ordinary_migrations_continue_and_a_truncated_partition_stops(database, is_paused):
-    changes = {
-        it: (UNLOGGED_CHANGES | HIDDEN_CHANGES)[it]
-        for it in "defaulted numbered readded backfilled inherited clustered constrained extended new_column emptied".split()
-    }
-    changes["reloaded"] = PLAIN, "ALTER TABLE {0} ALTER v SET NOT NULL; COMMIT; TRUNCATE {0}", "t"
-    changes["unlimited"] = PLAIN + "; ALTER TABLE {0} ADD s varchar(3)", "ALTER TABLE {0} ALTER s TYPE text", ""
-    database.sql(";".join(it[0].format(name) for name, it in changes.items()))
-    database.capture(",".join(f"public.{it}" for it in changes))
-    if is_paused:
-        database.command("pause")
-        wait_until(
-            "the slot is free",
-            lambda: (
-                database.sql("SELECT active FROM pg_replication_slots WHERE database = current_database()")
-                == [(False,)]
-            ),
-        )
-    database.sql(";".join(it[1].format(name) for name, it in changes.items()))
-    if is_paused:
-        database.command("resume")
-    for name, (_, _, operations) in changes.items():
-        assert "".join(op for op, _ in database.changes(name)[1:]) == operations, name
-    assert "may differ" not in database.warnings()
-    database.sql("TRUNCATE emptied; INSERT INTO emptied VALUES (1)")
-    assert "".join(op for op, _ in database.changes("emptied")) == "rttctr"
-    database.sql("TRUNCATE emptied; COMMIT; TRUNCATE emptied1")
-    database.wait_for_failure("a partition was truncated")
-
-
-@pytest.mark.parametrize(
-    "topic, says",
-    [
-        ({"partitions": 2}, "several partitions"),
-        pytest.param({"configs": {"cleanup.policy": "compact"}}, "is compacted", marks=pytest.mark.slow),
-    ],
-)
-def test_truncate_needs_a_topic_that_can_hold_it(broker, cli, database, topic, says):
-    broker.topic(name=database.topic("t"), **topic)
-    database.sql(PARTITIONED.format("t"))
-    database.capture("public.t", "--auto-snapshot")
-    cli.run("cdc", "snapshot", database.name, "--all", status=1, says=says)
-    database.sql("TRUNCATE t1")
-    database.wait_for_failure(says)
-    database.command("alter", "--on-error", "skip", "--auto-snapshot=false")
-    database.sql("TRUNCATE t; INSERT INTO t VALUES (1, 2)")
-    database.wait(
-        lambda status: (
-            status["records_rejected"] == 1 and "a partition was truncated" in str(status["source"]["warnings"])
-        )
-    )
-    database.command("pause")
-    broker.delete_topic(database.topic("t"))
-    broker.topic(name=database.topic("t"), configs={"cleanup.policy": "compact"})
-    database.command("snapshot", "--all")
-    database.command("resume")
-    assert database.changes("t") == [("r", {"id": 1, "v": 2})]
 
 
 @pytest.mark.parametrize("encoding", ["json", pytest.param("avro", marks=pytest.mark.slow)])
@@ -341,20 +150,6 @@ def test_latest_rejects_a_truncate_among_partitions(broker, queries, views):
 
 
 @pytest.mark.slow
-def test_new_publication_owner_hides_no_gap(database):
-    database.sql(PLAIN.format("t"))
-    database.capture("public.t")
-    alter = f"ALTER PUBLICATION tailwater_{database.name}"
-    database.sql(
-        f"{alter} SET (publish = ''); DELETE FROM t; {alter} SET (publish = 'insert,update,delete,truncate'); {alter} OWNER TO postgres",
-        role="postgres",
-    )
-    database.wait_for_failure("missed changes")
-    database.command("snapshot", "--all")
-    assert database.changes("t")[-1] == ("t", None)
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["json", "avro"])
 def test_merge_never_misreads_a_retyped_column(service, database, lake, encoding):
     # The old value, the new one, and whether the column holds it.
@@ -416,18 +211,18 @@ def test_merge_of_a_recreated_topic_asks_for_a_new_table(broker, service, lake):
     service.wait_for_state("sinks", table.name, "failed", "create a new one with a new or empty table")
 
 
-def test_failed_and_paused_captures_have_metrics(service, database):
-    def exceed(size):
-        found = re.findall(
-            rf'job_source_\w+_bytes{{.*"{database.name}".* (\d+)', service.request("GET", "/metrics").body.decode()
-        )
-        return len(found) == 2 and all(int(it) > size for it in found)
+def test_paused_tables_and_jobs_have_metrics(service, database):
+    def metrics(pattern):
+        text = service.request("GET", "/metrics").body.decode()
+        return [int(value) for value in re.findall(rf'job_source_{pattern}{{.*"{database.name}".* (\d+)', text)]
 
     database.sql("CREATE TABLE t (id serial PRIMARY KEY, n numeric)")
     database.capture("public.t")
     database.sql("INSERT INTO t (n) VALUES ('NaN')")
-    database.wait_for_failure("column n")
-    wait_until("the failed job has metrics", lambda: exceed(0))
-    database.sql("INSERT INTO t SELECT FROM generate_series(1, 10000)")
+    wait_until("the metrics count the paused table", lambda: metrics("paused_tables") == [1])
+
     database.command("pause")
-    wait_until("the paused job has current metrics", lambda: exceed(500_000))
+    database.sql("INSERT INTO t SELECT FROM generate_series(1, 10000)")
+    wait_until(
+        "the paused job has current metrics", lambda: [size > 500_000 for size in metrics(r"\w+_bytes")] == [True] * 2
+    )

@@ -32,6 +32,7 @@ CACHE = SCRATCH / "system"
 BASE_REQUIREMENTS = TESTS / "system/requirements-base.txt"
 VENV, MYSQL = CACHE / "python", CACHE / "mysql-9.6"
 REQUIREMENTS, SERVICES = TESTS / "system/requirements.txt", TESTS / "system/services"
+NEWEST_POSTGRES = CACHE / "postgresql-18"
 GRPCURL = CACHE / "grpcurl-1.9.3"
 RABBITMQ = CACHE / "rabbitmq-4.2"
 SARAMA_VERSION, TOXIPROXY_VERSION = "v1.62.0", "v2.12.0"
@@ -92,6 +93,12 @@ def mysql(directory):
     """Debian has no MySQL, so without micromamba the tests use the `mysqld` in the PATH."""
     if shutil.which("micromamba"):
         run("micromamba", "create", "-qy", "-p", directory / "env", "-c", "conda-forge", "mysql-server=9.6")
+
+
+def newest_postgres(directory):
+    """Debian's version has neither failover slots nor published generated columns."""
+    if shutil.which("micromamba"):
+        run("micromamba", "create", "-qy", "-p", directory / "env", "-c", "conda-forge", "postgresql=18")
 
 
 def grpcurl(directory):
@@ -166,6 +173,7 @@ def install_rest():
     # The templates are built outside the checkout, and so with the default toolchain.
     run("rustup", "--quiet", "target", "add", "wasm32-unknown-unknown", cwd=CACHE)
     once(MYSQL.name, [], mysql)
+    once(NEWEST_POSTGRES.name, [], newest_postgres)
     once(GRPCURL.name, [], grpcurl)
     once("tpch-1.2", [], jar("io.trino.tpch:tpch:1.2"))
     once("jdbc-42.7.15", [], jar("org.postgresql:postgresql:42.7.15"))

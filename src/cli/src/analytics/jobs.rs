@@ -461,7 +461,7 @@ fn warn_of_error(job: &Job) {
 
 /// Polls a job until it has committed the end offsets in `goal`, or the current end offsets if
 /// `goal` is empty. A job that reads a database must also finish its snapshot and reach the current
-/// end of the database's log. Fails if the job fails or is paused.
+/// end of the database's log. Fails if the job fails, or if it or one of its tables is paused.
 fn catch_up(
     client: &AnalyticsClient,
     kind: JobKind,
@@ -518,7 +518,7 @@ fn catch_up(
                 needs_second_goal = false;
                 goal.clear();
             }
-            JobState::Running if is_reached => return Ok(job),
+            JobState::Running if is_reached => return check_tables(job),
             JobState::Failed => bail!("{kind} {name} has failed: {error}"),
             JobState::Paused => bail!(
                 "{kind} {name} is paused: run `tailwater {} resume {}`",
@@ -533,6 +533,26 @@ fn catch_up(
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Fails if a job that has reached the end of a database's log has left out a paused table.
+fn check_tables(job: Job) -> anyhow::Result<Job> {
+    let source = job.status.source.as_ref();
+    let Some(source) = source.filter(|source| source.paused_tables > 0) else {
+        return Ok(job);
+    };
+
+    let reasons = source.warnings.iter();
+    let reasons = reasons.filter(|warning| warning.contains(" is paused: "));
+    for reason in reasons {
+        notice!("warning: {reason}");
+    }
+    bail!(
+        "{} {} is running, and has caught up except for {}",
+        job.spec.kind(),
+        job.spec.name,
+        tailwater_terminal::counted(source.paused_tables, "paused table")
+    )
 }
 
 /// Returns whether a job has committed the end offset of every partition in `goal`.

@@ -64,10 +64,6 @@ impl Endpoint {
             .collect()
     }
 
-    pub(crate) fn new(syntax: &UrlSyntax, spec: &CdcSpec, secrets: &Secrets) -> Result<Self> {
-        Self::parse(spec.url(), syntax, spec, secrets)
-    }
-
     fn parse(url: &str, syntax: &UrlSyntax, spec: &CdcSpec, secrets: &Secrets) -> Result<Self> {
         let is_complete = |url: &Url| {
             syntax.schemes.contains(&url.scheme())

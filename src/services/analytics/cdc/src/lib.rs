@@ -20,7 +20,6 @@ mod job_type;
 mod json;
 mod mysql;
 mod postgres;
-mod recovery;
 mod schema;
 mod store;
 mod table_state;

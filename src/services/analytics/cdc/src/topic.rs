@@ -19,7 +19,15 @@ use crate::table_state::{Effect, Key, Pause, Phase, Policy, Remedy, TableState, 
 use crate::{Result, avro};
 
 /// The limit on the warnings in a job's status.
-const WARNINGS_MAX: usize = 10;
+pub(crate) const WARNINGS_MAX: usize = 10;
+
+/// Returns the error that stops a job whose database has lost changes of all tables.
+pub(crate) fn gap<T>(cause: impl std::fmt::Display) -> Result<T> {
+    Err(JobError::Fatal(format!(
+        "{cause}, so the capture cannot continue without a gap; to start again from the current \
+         rows, run `tailwater cdc snapshot` with --all"
+    )))
+}
 
 /// The identity of a row that cannot be captured.
 pub(crate) struct RowId {

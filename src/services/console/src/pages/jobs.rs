@@ -124,20 +124,22 @@ fn source_lag(status: &JobStatus) -> Option<String> {
     Some(bytes(source.lag_bytes()))
 }
 
-/// Renders a job's state. A running job gets a warning if tables have *diverged*, which means that
-/// they may differ from their topics until a new snapshot.
+/// Renders a job's state. A running capture gets a warning if tables are paused, or have *diverged*,
+/// which means that they may differ from their topics until a new snapshot.
 fn state_cell(status: &JobStatus) -> Cell {
-    match status
-        .source
-        .as_ref()
-        .map_or(0, |source| source.diverged_tables)
+    if let Some(source) = &status.source
+        && status.state == JobState::Running
     {
-        count @ 1.. if status.state == JobState::Running => {
-            let text = format!("running, {} diverged", format::counted(count, "table"));
-            Cell::badge(&text, Tone::Warning)
+        let counts = [
+            (source.paused_tables, "paused"),
+            (source.diverged_tables, "diverged"),
+        ];
+        if let Some((count, problem)) = counts.into_iter().find(|(count, _)| *count > 0) {
+            let text = format!("running, {} {problem}", format::counted(count, "table"));
+            return Cell::badge(&text, Tone::Warning);
         }
-        _ => Cell::badge(&status.state.to_string(), tone(status.state)),
     }
+    Cell::badge(&status.state.to_string(), tone(status.state))
 }
 
 fn tone(state: JobState) -> Tone {

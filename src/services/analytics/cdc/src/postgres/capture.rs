@@ -1,522 +1,468 @@
-//! The processor, which alternates between the stream and a snapshot.
+//! The processor of a PostgreSQL capture, which follows the stream and places chunks and
+//! observations in it.
 //!
-//! **Invariants:** the position and the tables' stages are committed with the records that they
-//! cover, and the database learns of a position only after that. A snapshot is written when the
-//! stream has reached its point, so each topic is in log order.
+//! **Invariants:** the position and the tables' states are committed with the records that they
+//! cover, and the database learns of a position only after that. No table holds back the stream.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use tailwater_analytics_api::{CdcSpec, JobSpec, JobStatus, SourceStatus};
+use tailwater_analytics_api::{JobStatus, SnapshotProgress, SourceStatus};
 use tailwater_client::Record;
 use tailwater_jobs::{
-    InputPartition, Inputs, JobError, Outputs, Processed, Processor, ProcessorContext,
-    RequestHandler,
+    InputPartition, Inputs, Outputs, Processed, Processor, ProcessorContext, RequestHandler,
 };
 
-use super::catalog::{self, ColumnInfo, TableInfo};
-use super::connection::{Connection, failed, texts};
-use super::layout::Layout;
-use super::pgoutput::{self, Cell, Message, Relation, Tuple};
-use super::snapshot::{Event, Snapshot};
-use super::state::{State, TableState};
+use super::catalog;
+use super::connection::failed;
+use super::observation::CatalogWatch;
+use super::pgoutput::{self, Message, Relation, Tuple};
+use super::rows::Origin;
+use super::session::Session;
+use super::slot::{self, LogStatus, SlotCreation};
+use super::snapshot::Snapshots;
 use super::stream::{Frame, Position, Stream};
-use super::table::{Origin, TableWriters};
-use super::{Database, slot};
+use super::table::Table;
+use super::timeline::{Progress, Timeline};
 use crate::Result;
 use crate::envelope::Change;
 use crate::job_type::settings;
-use crate::recovery::{Divergence, Response, Stage, StoredState, WARNINGS_MAX, gap};
+use crate::store::Store;
+use crate::topic::{WARNINGS_MAX, gap};
 
-/// The time between checks of the catalog: at least this, and this multiple of the last one's
-/// duration up to the maximum.
-const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
-const CHECK_INTERVAL_FACTOR: u32 = 20;
-const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(30);
+/// While a snapshot has work, the stream counts as idle after this long without a message.
+const IDLE_WAIT: Duration = Duration::from_millis(2);
+/// While a chunk waits, the stream counts as idle after this long.
+const CHUNK_WAIT: Duration = Duration::from_millis(20);
+/// The limit on the descriptions of published tables that no change has needed yet.
+const RELATIONS_MAX: usize = 200_000;
+
+/// The captured tables, by name and by OID.
+pub(super) struct Tables {
+    store: Store<Progress, Table>,
+    names: BTreeMap<u32, String>,
+}
+
+impl Tables {
+    pub(super) fn all(&self) -> &BTreeMap<String, Table> {
+        self.store.tables()
+    }
+
+    pub(super) fn name_of(&self, oid: u32) -> Option<String> {
+        self.names.get(&oid).cloned()
+    }
+
+    /// Returns a table that is known to be captured. Its OID must not be changed.
+    pub(super) fn get_mut(&mut self, name: &str) -> &mut Table {
+        self.store.table_mut(name).expect("the table is captured")
+    }
+
+    fn by_oid(&mut self, oid: u32) -> Option<&mut Table> {
+        self.store.table_mut(self.names.get(&oid)?)
+    }
+
+    pub(super) fn insert(&mut self, table: Table) {
+        let name = table.state.name.clone();
+        self.store.insert(&name, table);
+        self.index(&name);
+    }
+
+    /// Changes a table in a way that can give it another OID, or none.
+    pub(super) fn update<T>(&mut self, name: &str, change: impl FnOnce(&mut Table) -> T) -> T {
+        let old_oid = self.all()[name].layout.oid;
+        if self.names.get(&old_oid).is_some_and(|owner| owner == name) {
+            self.names.remove(&old_oid);
+        }
+        let result = change(self.get_mut(name));
+        self.index(name);
+        result
+    }
+
+    fn index(&mut self, name: &str) {
+        let table = &self.store.tables()[name];
+        if !table.is_gone {
+            self.names.insert(table.layout.oid, name.to_owned());
+        }
+    }
+}
 
 pub(crate) struct Capture {
-    spec: JobSpec,
-    database: Database,
-    slot: String,
-    /// The connection for queries of the catalog.
-    control: Connection,
+    session: Session,
+    tables: Tables,
+    /// `None` until the slot exists.
+    progress: Option<Progress>,
+    slot_creation: Option<SlotCreation>,
     stream: Option<Stream>,
-    snapshot: Option<Snapshot>,
-    writers: TableWriters,
-    tables: BTreeMap<u32, TableInfo>,
-    state: State,
-    /// `None` until the slot has been created.
-    position: Option<Position>,
-    stored: StoredState<Option<Position>, State>,
-    check_due: Instant,
-    /// The end of the log before the last check of the catalog, or 0 before the first.
-    checked_lsn: u64,
-    status: SourceStatus,
+    /// The stream's descriptions that no change has needed yet, by OID.
+    relations: BTreeMap<u32, Relation>,
+    watch: CatalogWatch,
+    snapshots: Snapshots,
+    /// The state of the log at the last check.
+    log: Option<LogStatus>,
+    /// The warnings about the tables at the last check.
+    warnings: Vec<String>,
 }
 
 impl Capture {
     pub(crate) fn new(context: &ProcessorContext) -> Result<Self> {
-        let setup = &context.setup;
-        let now = Instant::now();
-        let database = Database::new(settings(&setup.spec), &setup.secrets)?;
         Ok(Self {
-            spec: setup.spec.clone(),
-            slot: slot::slot_name(&setup.spec, setup.id),
-            control: database.connect()?,
+            session: Session::open(context)?,
+            tables: Tables {
+                store: Store::new(),
+                names: BTreeMap::new(),
+            },
+            progress: None,
+            slot_creation: None,
             stream: None,
-            snapshot: None,
-            writers: TableWriters::new(context, &database.endpoint.database),
-            database,
-            tables: BTreeMap::new(),
-            state: State::default(),
-            position: None,
-            stored: StoredState::new(),
-            check_due: now,
-            checked_lsn: 0,
-            status: SourceStatus::default(),
+            relations: BTreeMap::new(),
+            watch: CatalogWatch::new(),
+            snapshots: Snapshots::default(),
+            log: None,
+            warnings: Vec::new(),
         })
     }
 
-    /// Opens a replication connection to the server that the position refers to.
-    fn connect(&mut self) -> Result<Connection> {
-        let mut connection = self.database.connect_for_replication(&self.slot)?;
-        let row = connection
-            .execute("IDENTIFY_SYSTEM")?
-            .pop()
-            .ok_or_else(|| failed("the server has no identity"))?;
-        let server = Vec::from_iter(texts(&row)?.into_iter().take(2).flatten()).join("/");
-        if self.position.is_some() && self.state.server.as_ref() != Some(&server) {
-            return gap("the database is another server, or has been restored or promoted");
-        }
-        self.state.server = Some(server);
-        Ok(connection)
-    }
-
-    /// Checks that the slot still has all changes after the position.
-    fn check_slot(&mut self) -> Result<()> {
-        let log = slot::log_status(&mut self.control, &self.slot)?;
-        let slot = &self.slot;
-        self.status.end_position = Some(log.end_lsn);
-        self.status.retained_bytes = log.retained_bytes;
-        let Some(Position { commit_lsn, .. }) = self.position else {
-            return Ok(());
-        };
-        match log.confirmed_lsn {
-            None => gap(format!("replication slot {slot} no longer exists")),
-            Some(_) if log.retained_bytes.is_none() => gap(format!(
-                "replication slot {slot} has been invalidated (max_slot_wal_keep_size)"
-            )),
-            Some(lsn) if lsn > commit_lsn => gap(format!(
-                "another client has advanced replication slot {slot}"
-            )),
-            Some(_) if log.end_lsn < commit_lsn => {
-                gap("the database has lost transactions that were already captured")
+    /// Applies the job's settings to the stored tables. Returns whether any of them continues, as
+    /// opposed to being read again on request.
+    fn reopen_tables(&mut self, outputs: &mut Outputs) -> bool {
+        let mut continues = false;
+        for name in Vec::from_iter(self.tables.all().keys().cloned()) {
+            if !self.session.rules.selects(&name) {
+                self.tables.store.remove(&name);
+                continue;
             }
-            Some(_) => Ok(()),
+
+            let writer = &mut self.session.writer;
+            self.tables.update(&name, |table| {
+                continues |= !writer.is_requested(&table.state);
+                let phase = table.state.phase.clone();
+                let requests = table.state.requests;
+                writer.reopen_table(&mut table.state, outputs);
+                if table.state.phase != phase || table.state.requests != requests {
+                    table.forget_snapshot();
+                }
+            });
         }
+        continues
     }
 
-    /// Checks that the database has published all changes of the tables, and adds new tables to the
-    /// state.
-    fn check_tables(&mut self) -> Result<()> {
-        let began = Instant::now();
-        self.check_slot()?;
-        let publication = catalog::publication(&self.spec);
-        if catalog::has_publication_options(&mut self.control, &self.spec)? != Some(true) {
-            return gap(format!(
-                "publication {publication} has been dropped or changed"
-            ));
-        }
-        let tables = catalog::tables(&mut self.control, &self.spec)?;
-        let mut risks = Vec::new();
-        let end_lsn = slot::log_status(&mut self.control, &self.slot)?.end_lsn;
-        for table in tables {
-            let name = table.name();
-            if self
-                .state
-                .tables
-                .iter()
-                .any(|(oid, state)| (state.name == name) != (*oid == table.oid))
-            {
-                return gap(format!("table {name} has been replaced"));
-            }
-            let request = settings(&self.spec).snapshots.get(&name).copied();
-            let known = self
-                .state
-                .tables
-                .entry(table.oid)
-                .or_insert_with(|| TableState::new(&table, request));
-            if let Some(layout) = &known.layout
-                && catalog::has_pages(&mut self.control, &layout.attached_in(&table.layout))?
-            {
-                known.diverge(Divergence::new("a partition was attached", false));
-            }
-            known.update(&table, end_lsn).or_else(gap)?;
-            risks.extend(table.generated.as_ref().map(|columns| {
-                format!("the generated columns of {name} are not captured: {columns}")
-            }));
-            risks.extend(table.unprotected_arrays.as_ref().map(|columns| {
-                format!(
-                    "unless {name} has REPLICA IDENTITY FULL, an update can stop this job if an \
-                     array exceeds 2 KB: {columns}"
-                )
-            }));
-            self.tables.insert(table.oid, table);
-        }
-        self.status.warnings = risks;
-        self.review()?;
-        self.checked_lsn = self.status.end_position.unwrap_or_default();
-        self.check_due = Instant::now()
-            + (began.elapsed() * CHECK_INTERVAL_FACTOR)
-                .clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX);
-        Ok(())
-    }
+    /// Starts to create the slot, or takes over one that the settings name.
+    fn open_slot(&mut self, is_first_start: bool) -> Result<()> {
+        let Session {
+            spec,
+            slot,
+            primary,
+            control,
+            ..
+        } = &mut self.session;
+        let mut connection = primary.connect_for_replication(slot)?;
+        let timeline = Timeline::of(&mut connection)?;
 
-    fn review(&mut self) -> Result<()> {
-        self.state
-            .review(&self.spec, self.position.unwrap_or_default().commit_lsn)
-    }
-
-    /// Returns the LSN up to which the topics are known to be complete, once there is no snapshot.
-    fn verified_lsn(&self) -> Option<u64> {
-        self.stored
-            .position
-            .map(|position| position.commit_lsn.min(self.checked_lsn))
-    }
-
-    fn known(&mut self, oid: u32) -> &mut TableState {
-        self.state
-            .tables
-            .get_mut(&oid)
-            .expect("the table is captured")
-    }
-
-    /// Starts a snapshot of the tables that need one, unless one is in progress.
-    fn request_snapshot(&mut self) -> Result<()> {
-        self.review()?;
-        if self.snapshot.is_some() {
+        let log = slot::log_status(control, slot)?;
+        if let Some(lsn) = log.confirmed_lsn
+            && is_first_start
+            && settings(spec).slot.is_some()
+        {
+            self.progress = Some(Progress::new(timeline, lsn));
             return Ok(());
         }
-        let mut unread = VecDeque::new();
-        for (oid, known) in &self.state.tables {
-            let change = known.unlogged_change.as_ref();
-            if known.stage != Stage::Streaming
-                || change.is_some_and(|change| change.response(&self.spec) == Response::ReadAgain)
-            {
-                unread.push_back(self.tables[oid].clone());
-            }
-        }
-        if !unread.is_empty() {
-            self.stream = None;
-            self.snapshot = Some(Snapshot::request(self.connect()?, &self.slot, unread)?);
-        }
+
+        slot::drop_inactive_slot(control, slot)?;
+        self.slot_creation = Some(SlotCreation::start(connection, slot, timeline)?);
         Ok(())
     }
 
-    /// Prepares a topic for the rows of a snapshot.
-    fn begin_table(&mut self, oid: u32, origin: &Origin, outputs: &mut Outputs) -> Result<()> {
-        let known = &self.state.tables[&oid];
-        let topic = CdcSpec::topic(&self.spec.name, &known.name);
-        let truncates = known.needs_truncate();
-        let cause = known.snapshot_notice(&self.spec);
-        // Otherwise all changes are still written, also if the snapshot is interrupted.
-        let is_partial =
-            truncates || known.stage == Stage::Pending || self.tables[&oid].key.is_empty();
-        if truncates {
-            match outputs.check_truncate(&topic, !self.tables[&oid].key.is_empty()) {
-                Ok(()) => self.write(oid, Change::Truncate, origin, false, outputs)?,
-                Err(_) if outputs.is_unused(&topic) => {}
-                Err(reason) => {
-                    return Err(JobError::Fatal(format!(
-                        "{}, which needs a TRUNCATE: {reason}",
-                        cause.as_deref().unwrap_or("a snapshot was requested")
-                    )));
-                }
-            }
-        }
-        if is_partial {
-            self.known(oid).stage = Stage::Partial;
-        }
-        Ok(())
-    }
-
-    fn write(
-        &mut self,
-        oid: u32,
-        change: Change<Tuple<'_>>,
-        origin: &Origin,
-        only_removals: bool,
-        outputs: &mut Outputs,
-    ) -> Result<()> {
-        let is_truncate = matches!(change, Change::Truncate);
-        let rejected = self.writers.rejected;
-        self.writers
-            .write(oid, change, origin, only_removals, outputs)?;
-        if !is_truncate && self.tables[&oid].is_partitioned {
-            self.known(oid).note_partition_change(origin.transaction.id);
-        }
-        self.known(oid).is_truncated = is_truncate && self.writers.rejected == rejected;
-        if self.known(oid).is_truncated
-            && settings(&self.spec).auto_snapshot != Some(true)
-            && let Some(id) = origin.transaction.id
-        {
-            self.known(oid).note_truncate(id);
-        }
-        Ok(())
-    }
-
-    /// Notes `change` if the log has a column or a partition that has come and gone between two
-    /// checks of the catalog.
-    fn expect_in_layout(
-        &mut self,
-        oid: u32,
-        is_in: impl Fn(&Layout) -> bool,
-        change: Divergence,
-    ) -> Result<()> {
-        let is_missing = |state: &TableState| {
-            !state.layout.as_ref().is_some_and(&is_in) && !state.covers(&change)
-        };
-        if is_missing(self.known(oid)) {
-            self.check_tables()?;
-            if is_missing(self.known(oid)) {
-                self.known(oid).diverge(change);
-            }
-        }
-        Ok(())
-    }
-
-    /// Notes a divergence if a change has a label or an attribute that has come and gone between
-    /// two checks of the catalog.
-    fn expect_in_types(&mut self, oid: u32, change: &Change<Tuple<'_>>) -> Result<()> {
-        let find = |this: &Self| this.writers.outdated_value(&this.tables[&oid], change);
-        if find(self).is_some_and(|divergence| !self.known(oid).covers(&divergence)) {
-            self.check_tables()?;
-            if let Some(found) = find(self) {
-                self.known(oid).diverge(found);
-            }
-        }
-        Ok(())
-    }
-
-    fn advance(&mut self, position: Position) {
-        self.position = self.position.max(Some(position));
-    }
-
-    /// Returns whether the stream must wait, because it may have reached the point of a snapshot.
-    fn is_at_snapshot(&self) -> bool {
-        self.snapshot.as_ref().is_some_and(|snapshot| {
-            let lsn = snapshot
-                .point
-                .map_or(snapshot.earliest_lsn, |point| point.commit_lsn);
-            self.position.is_none_or(|at| at >= Position::before(lsn))
-        })
-    }
-
-    fn read_snapshot(&mut self, outputs: &mut Outputs, deadline: Instant) -> Result<()> {
-        while !outputs.is_full()
-            && let Some(snapshot) = &mut self.snapshot
-            && let Some(transaction) = snapshot.point
-            && let Some((oid, event)) = snapshot.next(deadline)?
-        {
-            let origin = |snapshot| Origin {
-                transaction,
-                lsn: transaction.commit_lsn,
-                previous_lsn: None,
-                snapshot,
-            };
-            match event {
-                Event::Start(columns) => {
-                    self.set_columns(oid, columns)?;
-                    self.begin_table(oid, &origin("true"), outputs)?;
-                }
-                Event::Row(row, marker) => {
-                    let cells = texts(&row)?
-                        .into_iter()
-                        .map(|text| text.map_or(Cell::Null, Cell::Text))
-                        .collect();
-                    self.write(oid, Change::Read(cells), &origin(marker), false, outputs)?;
-                }
-                // The next check finds the changes since the snapshot's point.
-                Event::End(layout) => {
-                    let known = self.known(oid);
-                    known.stage = Stage::Streaming;
-                    known.layout = Some(layout);
-                    known.unlogged_change = None;
-                    self.check_due = Instant::now();
-                    self.checked_lsn = transaction.commit_lsn;
-                }
-            }
-        }
-        self.snapshot.take_if(|snapshot| snapshot.is_complete());
-        Ok(())
-    }
-
+    /// Connects to the slot, after checking that the server continues the captured log.
     fn open_stream(&mut self) -> Result<Stream> {
-        let connection = self.connect()?;
-        slot::wait_until_inactive(&mut self.control, &self.slot)?;
-        self.check_slot()?;
-        Stream::start(
-            connection,
-            &self.slot,
-            &catalog::publication(&self.spec),
-            self.position.unwrap_or_default().commit_lsn,
-        )
+        let session = &mut self.session;
+        let progress = self.progress.as_mut().expect("the slot exists");
+        let mut connection = session.primary.connect_for_replication(&session.slot)?;
+
+        let timeline = Timeline::of(&mut connection)?;
+        if timeline.system != progress.timeline.system {
+            return gap("the database is on an unrelated server");
+        } else if timeline.number < progress.timeline.number {
+            return Err(failed(
+                "the server is a former primary that has been replaced",
+            ));
+        } else if timeline.number > progress.timeline.number {
+            let history = timeline.history(&mut connection)?;
+            progress.follow(timeline, &history).or_else(gap)?;
+        }
+
+        slot::wait_until_inactive(&mut session.control, &session.slot)?;
+        let log = slot::log_status(&mut session.control, &session.slot)?;
+        let confirmed_lsn = log.check(&session.slot, progress.position.commit_lsn)?;
+        let publication = catalog::publication_name(&session.spec);
+        if catalog::publication(&mut session.control, &session.spec)?.is_none() {
+            return gap(format!("publication {publication} has been dropped"));
+        }
+        Stream::start(connection, &session.slot, &publication, confirmed_lsn)
     }
 
-    fn read_stream(&mut self, outputs: &mut Outputs, deadline: Instant) -> Result<()> {
-        let mut stream = match self.stream.take() {
-            Some(stream) => stream,
-            None => self.open_stream()?,
-        };
-        while !outputs.is_full()
-            && !self.is_at_snapshot()
-            && let Some(frame) = stream.receive(deadline)?
-        {
-            match frame {
-                Frame::Idle(lsn) => self.advance(Position::before(lsn)),
-                Frame::Data(lsn, bytes) => {
+    fn position(&self) -> Position {
+        let progress = self.progress.as_ref();
+        progress.map_or(Position::default(), |progress| progress.position)
+    }
+
+    /// Notes that the topics have data from the log before `lsn`.
+    fn note_captured(&mut self, lsn: u64) {
+        if let Some(progress) = &mut self.progress {
+            progress.captured_lsn = progress.captured_lsn.max(lsn);
+        }
+    }
+
+    /// Checks the slot and the catalog.
+    fn check(&mut self, outputs: &mut Outputs) -> Result<()> {
+        let stream_lsn = self.position().commit_lsn;
+        let session = &mut self.session;
+        let tables = &mut self.tables;
+        let log = slot::log_status(&mut session.control, &session.slot)?;
+        log.check(&session.slot, stream_lsn)?;
+
+        self.snapshots.yield_to_migration(tables, session)?;
+        if tables.all().values().any(Table::awaits_observation) {
+            self.watch.invalidate();
+        }
+        self.watch
+            .observe(log.end_lsn, stream_lsn, tables, session, outputs)?;
+        self.watch.advance(stream_lsn, tables, session, outputs)?;
+        self.log = Some(log);
+
+        // A finished scan is forgotten once the stream has passed it, before its IDs wrap around.
+        self.warnings.clear();
+        let mut passed = Vec::new();
+        for (name, table) in tables.all() {
+            let scan_lsn = table.scan_point.as_ref().map(|point| point.insert_lsn);
+            if table.state.snapshot().is_none() && scan_lsn.is_some_and(|lsn| lsn <= stream_lsn) {
+                passed.push(name.clone());
+            }
+            if let Some(obstacle) = &table.reading.obstacle
+                && table.state.snapshot().is_some()
+            {
+                let warning = format!("the snapshot of {name} is held up: {obstacle}");
+                self.warnings.insert(0, warning);
+            }
+            if let Some(info) = &table.info {
+                self.warnings.extend(info.warnings(&session.rules));
+            }
+        }
+        for name in passed {
+            tables.get_mut(&name).scan_point = None;
+        }
+        Ok(())
+    }
+
+    /// Works until `deadline`, or until the records fill a commit.
+    fn run(&mut self, stream: &mut Stream, outputs: &mut Outputs, deadline: Instant) -> Result<()> {
+        // After a restart, the stream repeats a few transactions. Queries must see those too.
+        let has_caught_up = |capture: &Self, stream: &Stream| stream.reached >= capture.position();
+        if self.watch.is_due() && has_caught_up(self, stream) {
+            self.check(outputs)?;
+        }
+
+        // The stream goes first. It gets at least one turn, however long the check took.
+        let deadline = deadline.max(Instant::now() + CHUNK_WAIT);
+        while !outputs.is_full() && Instant::now() < deadline {
+            let may_read = self.watch.checked_lsn().is_some();
+            let wait_max = if self.snapshots.has_chunk() {
+                Some(CHUNK_WAIT)
+            } else {
+                (may_read && self.snapshots.is_busy(&self.tables)).then_some(IDLE_WAIT)
+            };
+            let is_idle = self.read_stream(stream, outputs, deadline, wait_max)?;
+            self.write_reached(is_idle, outputs)?;
+            if !may_read {
+                return Ok(());
+            }
+
+            let (tables, session) = (&mut self.tables, &mut self.session);
+            self.snapshots.read(tables, session, outputs);
+            let scan_deadline = deadline.max(Instant::now() + IDLE_WAIT);
+            let scanned = self
+                .snapshots
+                .write_scan(scan_deadline, tables, session, outputs)?;
+            self.note_captured(scanned.unwrap_or(0));
+            self.write_reached(false, outputs)?;
+        }
+        Ok(())
+    }
+
+    /// Applies the observation and writes the chunk, if the stream has reached them.
+    fn write_reached(&mut self, is_stream_idle: bool, outputs: &mut Outputs) -> Result<()> {
+        let lsn = self.position().commit_lsn;
+        self.watch
+            .advance(lsn, &mut self.tables, &mut self.session, outputs)?;
+        if self.snapshots.is_reached(lsn, is_stream_idle) {
+            self.write_chunk(outputs)?;
+        }
+        Ok(())
+    }
+
+    fn write_chunk(&mut self, outputs: &mut Outputs) -> Result<()> {
+        self.note_captured(self.position().commit_lsn);
+        self.snapshots
+            .write_chunk(&mut self.tables, &mut self.session, outputs)
+    }
+
+    /// Handles messages until `deadline`, until the stream reaches the chunk, or until none has
+    /// arrived for `wait_max`. Returns true in the last case.
+    fn read_stream(
+        &mut self,
+        stream: &mut Stream,
+        outputs: &mut Outputs,
+        deadline: Instant,
+        wait_max: Option<Duration>,
+    ) -> Result<bool> {
+        while !outputs.is_full() && !self.snapshots.is_reached(self.position().commit_lsn, false) {
+            let idle_at = wait_max.map_or(deadline, |wait| deadline.min(Instant::now() + wait));
+            match stream.receive(idle_at)? {
+                None => return Ok(idle_at < deadline),
+                Some(Frame::Idle(lsn)) => self.advance(stream, Position::before(lsn)),
+                Some(Frame::Data(lsn, bytes)) => {
                     let message = pgoutput::parse(&bytes)
                         .ok_or_else(|| failed("a change is malformed or of an unknown kind"))?;
-                    self.apply(&mut stream, lsn, message, outputs)?;
+                    self.handle(stream, lsn, message, outputs)?;
                 }
             }
         }
-        self.stream = Some(stream);
-        Ok(())
+        Ok(false)
     }
 
-    fn stage(&self, oid: u32) -> Stage {
-        self.state
-            .tables
-            .get(&oid)
-            .map_or(Stage::Pending, |state| state.stage)
+    fn advance(&mut self, stream: &mut Stream, position: Position) {
+        stream.reached = stream.reached.max(position);
+        if let Some(progress) = &mut self.progress {
+            progress.position = progress.position.max(position);
+        }
     }
 
-    fn apply(
+    fn handle(
         &mut self,
         stream: &mut Stream,
         lsn: u64,
         message: Message<'_>,
         outputs: &mut Outputs,
     ) -> Result<()> {
-        let described = std::mem::replace(
-            &mut stream.described,
-            if let Message::Relation(relation) = &message {
-                Some(relation.oid)
-            } else {
-                None
-            },
-        );
+        let described = stream.described.take();
         match message {
             Message::Begin(transaction) => {
                 stream.transaction = Some(transaction);
-                self.advance(Position::before(transaction.commit_lsn));
+                self.session
+                    .unseen
+                    .push(transaction.id, transaction.commit_lsn);
+                self.advance(stream, Position::before(transaction.commit_lsn));
             }
             Message::Commit { end_lsn } => {
                 stream.transaction = None;
                 stream.previous_lsn = Some(end_lsn);
-                self.advance(Position::before(end_lsn));
+                self.advance(stream, Position::before(end_lsn));
             }
-            Message::Relation(relation) if self.stage(relation.oid) != Stage::Pending => {
-                self.define(relation)?
+            Message::Relation(relation) => {
+                if self.relations.len() >= RELATIONS_MAX {
+                    return Err(failed("the stream has described too many tables"));
+                }
+                stream.described = Some(relation.oid);
+                self.relations.insert(relation.oid, relation);
             }
             Message::Changes(changes) => {
                 for (oid, change) in changes {
                     let (transaction, position) = stream.count_change(lsn)?;
-                    let stage = self.stage(oid);
-                    if Some(position) > self.position && stage != Stage::Pending {
+
+                    // The first change in a partition follows the partition's description.
+                    let partition = described.filter(|described| {
+                        *described != oid && !matches!(change, Change::Truncate)
+                    });
+                    if position > self.position() {
                         let origin = Origin {
-                            transaction,
+                            micros: transaction.micros,
+                            transaction: Some(transaction.id),
                             lsn,
                             previous_lsn: stream.previous_lsn,
                             snapshot: "false",
                         };
-                        // The first change in a partition follows its description.
-                        if let Some(partition) = described.filter(|described| {
-                            *described != oid && !matches!(change, Change::Truncate)
-                        }) && self.tables[&oid].is_partitioned
-                        {
-                            self.expect_in_layout(
-                                oid,
-                                |layout| layout.has_partition(partition),
-                                Divergence::lost_partition(),
-                            )?;
-                        }
-                        self.expect_in_types(oid, &change)?;
-                        self.write(oid, change, &origin, stage == Stage::Partial, outputs)?;
+                        self.prepare_for_change(oid, transaction.id, outputs)?;
+                        self.write_change(oid, partition, &change, &origin, outputs)?;
                     }
-                    self.advance(position);
+                    self.advance(stream, position);
                 }
             }
-            Message::Relation(_) | Message::Other => {}
+            Message::Other => {}
         }
         Ok(())
     }
 
-    fn define(&mut self, mut relation: Relation) -> Result<()> {
-        let has_columns = |layout: &Layout| {
-            relation
-                .columns
-                .iter()
-                .all(|column| layout.has_column(&column.name))
-        };
-        self.expect_in_layout(
-            relation.oid,
-            has_columns,
-            Divergence::routine("a new column was dropped or renamed"),
-        )?;
-        let table = &self.tables[&relation.oid];
-        // Without an identity, the database allows only inserts.
-        if relation.identity.is_some_and(|identity| {
-            !identity.is_empty()
-                && BTreeSet::from_iter(&identity) != BTreeSet::from_iter(&table.key)
-        }) {
-            return gap(format!("the key of table {} has changed", table.name()));
+    /// Writes the results of the queries that do not see a change which `transaction` has made.
+    fn prepare_for_change(
+        &mut self,
+        oid: u32,
+        transaction: u32,
+        outputs: &mut Outputs,
+    ) -> Result<()> {
+        let (tables, session) = (&mut self.tables, &mut self.session);
+        self.watch
+            .before_change(oid, transaction, tables, session, outputs)?;
+        if self.snapshots.precedes(oid, transaction) {
+            self.write_chunk(outputs)?;
         }
-        // The log does not say which columns are NOT NULL.
-        let current = catalog::columns(&mut self.control, table.oid)?;
-        for column in &mut relation.columns {
-            column.is_required = current
-                .iter()
-                .any(|known| known.is_required && known.name == column.name);
-        }
-        self.set_columns(relation.oid, relation.columns)
+        Ok(())
     }
 
-    fn set_columns(&mut self, oid: u32, columns: Vec<ColumnInfo>) -> Result<()> {
-        let key = self
-            .writers
-            .define(&mut self.control, &self.tables[&oid], columns)?;
-        let known = self.known(oid);
-        match key {
-            Some(key) if *known.key_parsers.get_or_insert(key.clone()) == key => Ok(()),
-            _ => gap(format!("the key of table {} has changed", known.name)),
+    fn write_change(
+        &mut self,
+        oid: u32,
+        partition: Option<u32>,
+        change: &Change<Tuple<'_>>,
+        origin: &Origin,
+        outputs: &mut Outputs,
+    ) -> Result<()> {
+        let commit_lsn = self.position().commit_lsn;
+        let session = &mut self.session;
+        let transaction = origin.transaction.unwrap_or_default();
+        let Some(table) = self.tables.by_oid(oid) else {
+            return Ok(());
+        };
+        if let Some(partition) = partition {
+            self.relations.remove(&partition);
+            table.note_partition(partition);
         }
+
+        let had_suspicion = table.has_suspicion();
+        if table.wants_change(transaction)
+            && let Some(relation) = self.relations.remove(&oid)
+        {
+            table.define(&relation, origin, session, outputs)?;
+        }
+
+        // New columns can have paused the table, or started a snapshot that has the change.
+        if table.wants_change(transaction) {
+            table.write_change(change, origin, session, outputs)?;
+            if table.has_suspicion() && !had_suspicion {
+                self.watch.discard_pending();
+            }
+            self.note_captured(commit_lsn + 1);
+        }
+        Ok(())
     }
 }
 
 impl Processor for Capture {
-    fn restore(&mut self, record: &Record) -> Result<(), JobError> {
-        self.stored.restore(record)
+    fn restore(&mut self, record: &Record) -> Result<()> {
+        self.tables.store.restore(record)
     }
 
-    fn start(&mut self, _: &mut Outputs) -> Result<Option<RequestHandler>> {
-        let cdc = settings(&self.spec);
-        self.state.clone_from(&self.stored.tables);
-        self.state.tables.retain(|_, table| {
-            let is_requested = cdc.snapshots.get(&table.name) > table.request.as_ref();
-            table.stage != Stage::Pending && cdc.tables.contains(&table.name) && !is_requested
-        });
-        // If no table continues, neither does the slot, which may have been lost.
-        self.position = self
-            .stored
-            .position
-            .filter(|_| !self.state.tables.is_empty());
-        slot::disconnect_workers(&mut self.control, &self.slot)?;
-        // Another server is the cause to report, and not its lack of the slot.
-        self.connect()?;
-        self.check_tables()?;
-        self.request_snapshot()?;
+    fn start(&mut self, outputs: &mut Outputs) -> Result<Option<RequestHandler>> {
+        let stored = self.tables.store.committed_position().cloned();
+        let has_tables = !self.tables.all().is_empty();
+        let continues = self.reopen_tables(outputs);
+        self.watch.skips_snapshots = settings(&self.session.spec).skip_snapshot && !has_tables;
+
+        // If all tables are read again on request, so is the slot, which may have been lost.
+        slot::disconnect_workers(&mut self.session.control, &self.session.slot)?;
+        if stored.is_some() && (continues || !has_tables) {
+            self.progress = stored;
+        } else {
+            self.open_slot(!has_tables)?;
+        }
         Ok(None)
     }
 
@@ -525,41 +471,25 @@ impl Processor for Capture {
     }
 
     fn poll(&mut self, outputs: &mut Outputs, deadline: Instant) -> Result<()> {
-        let verified_lsn = self.verified_lsn().unwrap_or_default();
-        if let Some(stream) = &mut self.stream {
-            stream.confirm(verified_lsn)?;
+        if let Some(creation) = &mut self.slot_creation {
+            self.progress = creation.poll(deadline)?;
+            self.slot_creation.take_if(|_| self.progress.is_some());
+            return Ok(());
         }
-        if !self.is_at_snapshot() {
-            self.read_stream(outputs, deadline)?;
-        } else if let Some(snapshot) = self
-            .snapshot
-            .as_mut()
-            .filter(|snapshot| snapshot.point.is_none())
-        {
-            snapshot.establish(
-                &mut self.control,
-                &self.spec,
-                self.position.is_none().then_some(&self.slot),
-                deadline,
-            )?;
-            self.position = self.position.or(snapshot
-                .point
-                .map(|point| Position::before(point.commit_lsn)));
-            // A change just before the point may need a TRUNCATE.
-            if snapshot.point.is_some() {
-                self.check_due = Instant::now();
-            }
-        } else {
-            self.stream = None;
-            self.read_snapshot(outputs, deadline)?;
+
+        let mut stream = match self.stream.take() {
+            Some(stream) => stream,
+            None => self.open_stream()?,
+        };
+        if let Some(committed) = self.tables.store.committed_position() {
+            let lsn = committed.position.min(stream.reached).commit_lsn;
+            let unseen_lsn = self.session.unseen.first_lsn();
+            stream.confirm(unseen_lsn.map_or(lsn, |unseen_lsn| unseen_lsn.min(lsn)))?;
         }
-        if Instant::now() >= self.check_due {
-            self.snapshot
-                .iter_mut()
-                .try_for_each(|snapshot| snapshot.check_locks(&mut self.control))?;
-            self.check_tables()?;
-        }
-        self.request_snapshot()
+
+        let outcome = self.run(&mut stream, outputs, deadline);
+        self.stream = Some(stream);
+        outcome
     }
 
     fn flush(
@@ -568,23 +498,32 @@ impl Processor for Capture {
         outputs: &mut Outputs,
         status: &mut JobStatus,
     ) -> Result<()> {
-        let rejected = std::mem::take(&mut self.writers.rejected);
-        self.stored
-            .update(&self.position, &self.state, rejected > 0, outputs);
-        status.records_rejected += rejected;
-        status.warning = self.writers.warning.take().or(status.warning.take());
-        status.source = Some(SourceStatus {
-            position: self.verified_lsn(),
-            snapshot: self.snapshot.as_ref().map(Snapshot::progress),
-            warnings: self
-                .state
-                .warnings(&self.spec)
-                .chain(self.status.warnings.iter().cloned())
-                .take(WARNINGS_MAX)
-                .collect(),
-            diverged_tables: self.state.diverged_tables(&self.spec),
-            ..self.status.clone()
-        });
+        let writer = &mut self.session.writer;
+        let store = &mut self.tables.store;
+        store.flush(self.progress.as_ref(), writer.has_skipped(), outputs);
+
+        // The reported position never passes a migration that has not been acted on.
+        let committed = store.committed_position();
+        let committed_lsn = committed.map(|progress| progress.position.commit_lsn);
+        let source = SourceStatus {
+            position: committed_lsn.min(self.watch.checked_lsn()),
+            end_position: self.log.as_ref().map(|log| log.end_lsn),
+            retained_bytes: self.log.as_ref().and_then(|log| log.retained_bytes),
+            snapshot: self.progress.is_none().then(SnapshotProgress::default),
+            warnings: self.warnings.iter().take(WARNINGS_MAX).cloned().collect(),
+            ..SourceStatus::default()
+        };
+
+        // A dropped table is no problem if only a pattern selected it.
+        let named = &settings(&self.session.spec).tables;
+        let mut tables = Vec::new();
+        for (name, table) in store.tables() {
+            if !table.is_gone || named.contains(name) {
+                let estimated_rows = table.info.as_ref().map_or(0, |info| info.estimated_rows);
+                tables.push((&table.state, estimated_rows));
+            }
+        }
+        writer.report(source, tables.into_iter(), status);
         Ok(())
     }
 }

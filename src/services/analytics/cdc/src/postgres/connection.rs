@@ -230,7 +230,17 @@ impl Connection {
 
     /// Evaluates an expression.
     pub fn value<T: DeserializeOwned>(&mut self, sql: &str) -> Result<T> {
-        let rows = self.execute(&format!("SELECT to_json({sql})"))?;
+        self.value_after("", sql)
+    }
+
+    /// Runs `statements`, which return no rows and each end with a semicolon, and evaluates an
+    /// expression in the same round trip.
+    pub(super) fn value_after<T: DeserializeOwned>(
+        &mut self,
+        statements: &str,
+        sql: &str,
+    ) -> Result<T> {
+        let rows = self.execute(&format!("{statements} SELECT to_json({sql})"))?;
         let text = rows
             .first()
             .map(texts)

@@ -1,7 +1,7 @@
 //! A database, and the kinds of connection to it.
 
 use tailwater_analytics_api::CdcSpec;
-use tailwater_jobs::Secrets;
+use tailwater_jobs::{JobError, Secrets};
 
 use super::connection::Connection;
 use crate::Result;
@@ -13,20 +13,58 @@ const URL: UrlSyntax = UrlSyntax {
     has_database: true,
 };
 
-/// The address of a PostgreSQL database, with its credentials.
+/// The addresses of a PostgreSQL database's primary and standbys, with its credentials.
 pub struct Database {
+    endpoints: Vec<Endpoint>,
+}
+
+/// The server that was a database's primary when it was found.
+pub(super) struct Primary {
     pub(super) endpoint: Endpoint,
 }
 
 impl Database {
     /// Parses the URL of `spec` and reads its secrets. Fails if one is invalid.
     pub fn new(spec: &CdcSpec, secrets: &Secrets) -> Result<Self> {
-        Endpoint::new(&URL, spec, secrets).map(|endpoint| Self { endpoint })
+        let endpoints = Endpoint::all(&URL, spec, secrets)?;
+        Ok(Self { endpoints })
     }
 
-    /// Opens a connection for queries. Fails if the server is unavailable or rejects the login.
+    /// Opens a connection to the primary for queries. Fails if no host is a primary that accepts
+    /// the login.
     pub fn connect(&self) -> Result<Connection> {
-        Connection::open(&self.endpoint, &[("application_name", "tailwater")])
+        let (_, connection) = self.find_primary()?;
+        Ok(connection)
+    }
+
+    /// Returns the first host that is not a standby, and a connection to it.
+    pub(super) fn find_primary(&self) -> Result<(Primary, Connection)> {
+        let mut reasons = Vec::new();
+        for endpoint in &self.endpoints {
+            let primary = Primary {
+                endpoint: endpoint.clone(),
+            };
+            let connected = primary.connect("tailwater").and_then(|mut connection| {
+                let is_standby: bool = connection.value("pg_is_in_recovery()")?;
+                Ok((!is_standby).then_some(connection))
+            });
+            match connected {
+                Ok(Some(connection)) => return Ok((primary, connection)),
+                Ok(None) => reasons.push(format!(
+                    "PostgreSQL at {}:{} is a standby, and the job needs the primary",
+                    endpoint.host, endpoint.port
+                )),
+                Err(error) => reasons.push(error.to_string()),
+            }
+        }
+        Err(JobError::Unavailable(reasons.join("; ")))
+    }
+}
+
+impl Primary {
+    /// Opens a connection for queries.
+    pub(super) fn connect(&self, application_name: &str) -> Result<Connection> {
+        Connection::open(&self.endpoint, &[("application_name", application_name)])
     }
 
     /// Opens a connection that also takes replication commands. It has the name of the job's slot.

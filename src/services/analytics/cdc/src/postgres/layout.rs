@@ -1,258 +1,267 @@
-//! The changes of a table's rows that are not in the log, as two versions of its catalog entries
-//! reveal them.
+//! How a table is stored, and the changes of its rows that two versions of that reveal.
+//!
+//! PostgreSQL logs no rows for DDL. Event triggers would report it exactly, but need a superuser.
+//! So a capture compares catalog entries, and errs on the side of a reload.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::user_types::used_by;
-use crate::recovery::Divergence;
+use crate::table_state::{Effect, UnloggedChange};
 
-const TEXT_OID: u32 = 25;
-const VARCHAR_OID: u32 = 1043;
-const NUMERIC_OID: u32 = 1700;
-/// `smallint`, `integer` and `bigint`.
-const INTEGER_OIDS: [u32; 3] = [21, 23, 20];
-
-/// A possible change of rows. If it has a transaction ID, it is none provided that the log has a
-/// TRUNCATE in that transaction.
-pub(super) type Finding = (Divergence, Option<u32>);
-
-/// How a table is stored. A file's number changes when it is truncated or rewritten, and is at
-/// first its table's OID.
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
+/// The catalog entries of a table. `catalog.rs` has the query.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Layout {
-    file: u32,
-    /// The last transaction that has changed its entry in `pg_class`.
-    #[serde(default)]
-    xmin: u32,
-    /// By their numbers, which are never reused.
-    columns: BTreeMap<i16, ColumnVersion>,
-    /// The highest number so far.
-    last_column: i16,
-    /// The numbers of the generated columns, which are not in `columns`.
-    #[serde(default)]
-    generated: BTreeSet<i16>,
-    /// Those of all levels, by OID.
-    partitions: BTreeMap<u32, Partition>,
+    pub(super) oid: u32,
+    /// The number of the table's file, which changes when the table is truncated or rewritten.
+    pub(super) file: u32,
+    /// The replicated columns by their numbers, which are never reused.
+    pub(super) columns: BTreeMap<i16, Column>,
+    /// The highest number that a column has had.
+    pub(super) last_column: i16,
+    /// The columns of the index that is the replica identity, or else of the primary key.
+    pub(super) key: Vec<String>,
+    /// The partitions of all levels, by OID.
+    pub(super) partitions: BTreeMap<u32, Partition>,
+    /// The versions of the publication and of the table's entry in it, which differ even after a
+    /// change has been undone.
+    pub(super) membership: String,
 }
 
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
-struct ColumnVersion {
-    name: String,
-    type_oid: u32,
-    /// `None` for `varchar`, whose length changes no value.
-    type_modifier: Option<i32>,
-    /// The last transaction that has altered it.
-    xmin: u32,
-    /// Whether the rows from before it was added have a default.
-    is_filled: bool,
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Column {
+    pub(super) name: String,
+    pub(super) type_oid: u32,
+    pub(super) type_modifier: i32,
+    pub(super) is_required: bool,
+    /// The last transaction that has altered the column.
+    pub(super) xmin: u32,
     /// The hashes of the enum labels anywhere in its type.
-    labels: BTreeSet<i32>,
+    pub(super) labels: BTreeSet<i32>,
     /// The sum of the hashes of the composite types' attributes there.
-    attributes: i64,
+    pub(super) attributes: i64,
 }
 
-impl ColumnVersion {
-    /// Returns whether `new` is a larger integer, or a `numeric` with more digits and the same
-    /// scale.
-    fn widens_to(&self, new: &Self) -> bool {
-        if (self.type_oid, new.type_oid) == (NUMERIC_OID, NUMERIC_OID) {
-            // The upper half has the precision, and the lower half the scale.
-            let modifiers = self.type_modifier.zip(new.type_modifier);
-            return modifiers
-                .is_some_and(|(old, new)| (0..new).contains(&old) && old & 0xffff == new & 0xffff);
-        }
-        let rank = |column: &Self| INTEGER_OIDS.iter().position(|oid| *oid == column.type_oid);
-        rank(self).is_some() && rank(self) < rank(new)
-    }
-}
-
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
-struct Partition {
-    file: u32,
-    /// See [`Layout::xmin`].
-    #[serde(default)]
-    xmin: u32,
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Partition {
+    /// The number of its file, which is at first its OID.
+    pub(super) file: u32,
     /// The transaction that has made it a partition.
-    link: u32,
+    pub(super) link: u32,
     /// Whether it may have been a table of its own before.
-    attached: bool,
-}
-
-impl Divergence {
-    pub(super) fn lost_partition() -> Self {
-        Self::new(
-            "a partition was truncated, rewritten, detached or dropped",
-            true,
-        )
-    }
+    pub(super) is_attached: bool,
 }
 
 impl Layout {
-    /// Returns an expression for the layout of `c`, a row of `pg_class`, where `tree` is an array
-    /// of its OID and its partitions'.
-    ///
-    /// ATTACH PARTITION updates the entries of all columns with the command that links the table.
-    /// Only CREATE TABLE leaves earlier ones.
-    pub(super) fn expression() -> String {
-        let used = used_by("SELECT a.atttypid");
-        format!(
-            "json_strip_nulls(json_build_object(
-            'file', c.relfilenode::int8, 'xmin', c.xmin::text::int8, 'last_column', c.relnatts,
-            'generated', ARRAY(SELECT attnum FROM pg_attribute WHERE attrelid = c.oid AND NOT \
-             attisdropped AND attgenerated <> ''),
-            'columns', (
-                SELECT coalesce(json_object_agg(attnum, json_build_object(
-                    'name', attname, 'type_oid', atttypid::int8, 'xmin', a.xmin::text::int8,
-                    'type_modifier', CASE WHEN atttypid <> 'varchar'::regtype THEN atttypmod END,
-                    'is_filled', attname = ANY(ARRAY(SELECT attname FROM pg_attribute WHERE \
-             attrelid = ANY(tree) AND atthasmissing)),
-                    'labels', ARRAY(SELECT hashtext(e.oid || ' ' || enumlabel) FROM pg_enum e \
-             WHERE enumtypid = ANY({used})),
-                    'attributes', (
-                        SELECT coalesce(sum(hashtext(attrelid || ' ' || attnum)), 0) FROM \
-             pg_attribute
-                        WHERE attrelid = ANY(ARRAY(SELECT typrelid FROM pg_type WHERE oid = \
-             ANY({used}))) AND attnum > 0 AND NOT attisdropped
-                    )
-                )), '{{}}')
-                FROM pg_attribute a WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND \
-             attgenerated = ''
-            ),
-            'partitions', (
-                SELECT coalesce(json_object_agg(l.oid, json_build_object(
-                    'file', coalesce(nullif(l.relfilenode, 0), l.oid)::int8, 'xmin', \
-             l.xmin::text::int8, 'link', i.xmin::text::int8,
-                    'attached', NOT EXISTS (
-                        SELECT FROM pg_attribute a WHERE attrelid = l.oid AND attnum > 0 AND NOT \
-             attisdropped AND a.xmin = i.xmin AND a.cmin::text::int8 < i.cmin::text::int8
-                    )
-                )), '{{}}')
-                FROM pg_class l JOIN pg_inherits i ON inhrelid = l.oid WHERE l.oid = ANY(tree) AND \
-             l.oid <> c.oid
-            )
-        ))"
-        )
-    }
-
-    pub(super) fn has_column(&self, name: &str) -> bool {
-        self.columns.values().any(|column| column.name == name)
-    }
-
-    pub(super) fn has_partition(&self, oid: u32) -> bool {
-        self.partitions.contains_key(&oid)
+    /// Adds the enum labels of `newer`, which the stream may use before the next comparison.
+    pub(super) fn remember_labels(&mut self, newer: &Self) {
+        for (number, column) in &mut self.columns {
+            if let Some(newer_column) = newer.columns.get(number) {
+                column.labels.extend(&newer_column.labels);
+            }
+        }
     }
 
     /// Returns the partitions that `new` has gained, if they may have brought rows with them.
-    pub(super) fn attached_in(&self, new: &Self) -> Vec<u32> {
-        let added = new
-            .partitions
-            .iter()
-            .filter(|(oid, _)| !self.has_partition(**oid));
-        if added.clone().any(|(_, partition)| partition.attached) {
-            added.map(|(oid, _)| *oid).collect()
+    pub(super) fn attached_partitions(&self, new: &Self) -> Vec<u32> {
+        let mut added = new.partitions.clone();
+        added.retain(|oid, _| !self.partitions.contains_key(oid));
+
+        // A table that was attached together with its own partitions marks only its top.
+        if added.values().any(|partition| partition.is_attached) {
+            added.into_keys().collect()
         } else {
             Vec::new()
         }
     }
 
-    fn compare_partitions(&self, new: &Self) -> Vec<Finding> {
-        let mut found = Vec::new();
-        if self.partitions.iter().any(|(oid, old)| {
-            new.partitions
-                .get(oid)
-                .is_none_or(|now| now.link != old.link)
-        }) {
-            found.push((Divergence::lost_partition(), None));
-        }
-        for (oid, now) in &new.partitions {
-            if now.file
-                != self
-                    .partitions
-                    .get(oid)
-                    .map_or(*oid, |partition| partition.file)
-            {
-                found.push((Divergence::lost_partition(), Some(now.xmin)));
-            }
-        }
-        found
+    /// Returns why the log may lack any changes between this layout and `new`.
+    pub(super) fn gap_before(&self, new: &Self) -> Option<UnloggedChange> {
+        let cause = if self.oid != new.oid {
+            "the table was replaced"
+        } else if self.membership != new.membership {
+            "the publication was altered, and may have missed changes"
+        } else {
+            return None;
+        };
+        Some(UnloggedChange::new(cause, Effect::ReplacesRows))
     }
 
-    fn compare_column(&self, new: &Self, number: i16, key: &[String]) -> Option<Finding> {
-        let old = self.columns.get(&number);
-        let column = &new.columns[&number];
-        let is_retyped = |old: &ColumnVersion| {
-            (old.type_oid, old.type_modifier) != (column.type_oid, column.type_modifier)
-                && (old.type_oid, column.type_oid) != (VARCHAR_OID, TEXT_OID)
-        };
-        let is_key = key.contains(&column.name);
-        let is_rewritten = self.file != new.file;
-        let mut transaction = None;
-        let (change, is_routine) = match old {
-            Some(old) if old.name != column.name => ("has a new name", false),
-            Some(old) if old.widens_to(column) && !is_rewritten && !is_key => return None,
-            // A rewrite may have had a USING clause, and a record's key includes its type.
-            Some(old) if old.widens_to(column) => ("has a wider type", true),
-            Some(old) if is_retyped(old) => ("has a new type", false),
-            Some(old) if !old.labels.is_subset(&column.labels) => {
-                ("has a renamed enum label", false)
-            }
-            Some(old) if old.attributes != column.attributes => {
-                ("has an altered composite type", false)
-            }
-            None if self.generated.contains(&number) => ("is no longer generated", true),
-            None if column.is_filled => ("was added with a default", true),
-            None if self.has_column(&column.name) => ("was dropped and added again", true),
-            // VACUUM FULL and CLUSTER alter only the filled columns, as every rewrite does. That
-            // looks the same as USING.
-            _ if is_rewritten && old.is_none_or(|old| old.xmin != column.xmin) => {
-                transaction = (old.is_some() && new.xmin != column.xmin).then_some(new.xmin);
-                (
-                    "may have been rewritten",
-                    old.is_none_or(|old| old.is_filled && !is_key),
-                )
-            }
-            // One may have been written under the name that another has now.
-            Some(old) if column.labels.len() > old.labels.len() + 1 => {
-                ("has several new enum labels", true)
-            }
-            _ => return None,
-        };
-        let divergence = Divergence {
-            cause: format!("column {} {change}", column.name),
-            removes_keys: is_key,
-            is_routine: is_routine && (old.is_some() || !is_key),
-        };
-        Some((divergence, transaction))
-    }
+    /// Returns what may have changed the rows that the table had under this layout.
+    /// `written_partitions` are those for which the stream has had changes since.
+    pub(super) fn changes_before(
+        &self,
+        new: &Self,
+        written_partitions: &BTreeSet<u32>,
+    ) -> Vec<UnloggedChange> {
+        let mut changes = Vec::new();
 
-    /// Becomes `new`, but keeps dropped columns. Returns what may have changed existing rows in
-    /// between.
-    pub(super) fn advance(&mut self, new: &Self, key: &[String]) -> Vec<Finding> {
-        let mut found = self.compare_partitions(new);
-        // Its name is unknown, and a later column may have it.
-        let is_dropped =
-            |number| !new.columns.contains_key(&number) && !new.generated.contains(&number);
-        if (self.last_column..=new.last_column).skip(1).any(is_dropped) {
-            found.push((Divergence::routine("a column was added and dropped"), None));
-        }
-        if !new.generated.is_subset(&self.generated) && self.columns.keys().copied().any(is_dropped)
+        let is_gone = |oid: &u32| {
+            let old_link = self.partitions.get(oid).map(|partition| partition.link);
+            let new_link = new.partitions.get(oid).map(|partition| partition.link);
+            new_link.is_none() || (old_link.is_some() && old_link != new_link)
+        };
+        if self
+            .partitions
+            .keys()
+            .chain(written_partitions)
+            .any(is_gone)
         {
-            let cause = "a generated column may have the name of a dropped one";
-            found.push((Divergence::routine(cause), None));
+            let cause = "a partition was dropped or detached";
+            changes.push(UnloggedChange::new(cause, Effect::RemovesRows));
         }
-        found.extend(
-            new.columns
-                .keys()
-                .filter_map(|number| self.compare_column(new, *number, key)),
-        );
-        self.file = new.file;
-        self.xmin = new.xmin;
-        self.last_column = new.last_column;
-        self.generated.clone_from(&new.generated);
-        self.partitions.clone_from(&new.partitions);
-        self.columns.extend(new.columns.clone());
-        found
+
+        // A TRUNCATE of one partition is not logged, and looks like its VACUUM FULL.
+        let has_new_partition_file = new.partitions.iter().any(|(oid, partition)| {
+            let old = self.partitions.get(oid);
+            old.map_or(*oid, |old| old.file) != partition.file
+        });
+        if has_new_partition_file {
+            let cause = "a partition was truncated or rewritten";
+            changes.push(UnloggedChange::new(cause, Effect::RemovesRows));
+        }
+
+        let is_rewritten = self.file != new.file || has_new_partition_file;
+        for (number, column) in &new.columns {
+            if let Some(change) = self.column_change(*number, column, is_rewritten) {
+                let effect = if new.key.contains(&column.name) {
+                    Effect::ReplacesRows
+                } else {
+                    Effect::ChangesRows
+                };
+                let cause = format!("column {} {change}", column.name);
+                changes.push(UnloggedChange::new(cause, effect));
+            }
+        }
+        changes
+    }
+
+    /// Returns the predicate of a sentence that says why a column's values may have changed.
+    fn column_change(&self, number: i16, new: &Column, is_rewritten: bool) -> Option<&'static str> {
+        let Some(old) = self.columns.get(&number) else {
+            if number <= self.last_column {
+                return Some("was generated, and is now replicated");
+            }
+            return is_rewritten.then_some("was added with a value for each row");
+        };
+
+        // The catalog does not show whether a rewrite had a USING clause. VACUUM FULL and CLUSTER
+        // leave the columns' entries alone, except those that were added with a default.
+        if is_rewritten && old.xmin != new.xmin {
+            Some("was rewritten")
+        } else if !old.labels.is_subset(&new.labels) {
+            Some("has a renamed enum label")
+        } else if old.attributes != new.attributes {
+            Some("has an altered composite type")
+        } else {
+            None
+        }
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    pub(in crate::postgres) const INT4: u32 = 23;
+
+    /// Returns a layout with integer columns of these numbers and names. The key is `id`.
+    pub(in crate::postgres) fn layout(columns: &[(i16, &str)]) -> Layout {
+        let column = |name: &str| Column {
+            name: name.to_owned(),
+            type_oid: INT4,
+            type_modifier: -1,
+            is_required: false,
+            xmin: 1,
+            labels: BTreeSet::new(),
+            attributes: 0,
+        };
+        Layout {
+            oid: 100,
+            file: 100,
+            columns: columns
+                .iter()
+                .map(|(number, name)| (*number, column(name)))
+                .collect(),
+            last_column: columns.last().unwrap().0,
+            key: vec!["id".to_owned()],
+            partitions: BTreeMap::new(),
+            membership: "1/2".to_owned(),
+        }
+    }
+
+    fn plain() -> Layout {
+        layout(&[(1, "id"), (2, "v")])
+    }
+
+    fn partitioned(oids: &[u32]) -> Layout {
+        let partition = |oid| Partition {
+            file: oid,
+            link: 5,
+            is_attached: false,
+        };
+        Layout {
+            partitions: oids.iter().map(|oid| (*oid, partition(*oid))).collect(),
+            ..plain()
+        }
+    }
+
+    fn effects(old: &Layout, new: &Layout) -> Vec<Effect> {
+        let changes = old.changes_before(new, &BTreeSet::new());
+        changes.iter().map(|change| change.effect).collect()
+    }
+
+    fn column(layout: &mut Layout, number: i16) -> &mut Column {
+        layout.columns.get_mut(&number).unwrap()
+    }
+
+    #[test]
+    fn only_a_rewrite_together_with_an_altered_column_changes_rows() {
+        let mut altered = plain();
+        column(&mut altered, 2).xmin = 9;
+        assert_eq!(effects(&plain(), &altered), []);
+
+        let mut clustered = plain();
+        clustered.file = 101;
+        assert_eq!(effects(&plain(), &clustered), []);
+
+        altered.file = 101;
+        assert_eq!(effects(&plain(), &altered), [Effect::ChangesRows]);
+
+        column(&mut clustered, 1).xmin = 9;
+        assert_eq!(effects(&plain(), &clustered), [Effect::ReplacesRows]);
+    }
+
+    #[test]
+    fn added_column_changes_rows_only_with_a_rewrite() {
+        let mut added = layout(&[(1, "id"), (2, "v"), (3, "w")]);
+        assert_eq!(effects(&plain(), &added), []);
+
+        added.file = 101;
+        assert_eq!(effects(&plain(), &added), [Effect::ChangesRows]);
+    }
+
+    #[test]
+    fn finds_a_partition_that_came_and_went_between_two_layouts() {
+        let layout = partitioned(&[201]);
+        assert_eq!(effects(&layout, &partitioned(&[201, 202])), []);
+        assert_eq!(effects(&layout, &partitioned(&[])), [Effect::RemovesRows]);
+
+        assert_eq!(layout.changes_before(&layout, &[201].into()), []);
+        assert_eq!(layout.changes_before(&layout, &[202].into()).len(), 1);
+    }
+
+    #[test]
+    fn finds_an_enum_label_that_was_renamed_after_the_stream_used_it() {
+        let mut with_typo = plain();
+        column(&mut with_typo, 2).labels = [1, 2].into();
+        let mut corrected = plain();
+        column(&mut corrected, 2).labels = [1, 3].into();
+
+        let mut known = plain();
+        assert_eq!(effects(&known, &corrected), []);
+
+        known.remember_labels(&with_typo);
+        assert_eq!(effects(&known, &corrected), [Effect::ChangesRows]);
     }
 }

@@ -1,24 +1,34 @@
 //! Capture from PostgreSQL by logical replication (docs/decisions/cdc.md).
 //!
-//! `setup` checks the database against its `catalog`. In the worker, `capture` alternates between
-//! the `stream` of a `slot` and a `snapshot`, and keeps each table's `state` and `layout`. Both
-//! give rows as text, which a `table` converts by their `types`.
+//! `setup` checks a database when a job is created. In the worker, `capture` follows the `stream`
+//! of a `slot`, and places two kinds of query result in it by their `visibility`: the chunks of a
+//! `snapshot`, and each `observation` of the `catalog`.
+//!
+//! A `table` has the state of one captured table. Its `shape` follows the columns through
+//! migrations, its `layout` reveals the changes that the log lacks, and `rows` converts the text of
+//! its `values` by their `types`.
 
 mod capture;
 mod catalog;
+mod chunk_query;
 mod connection;
 mod database;
 mod layout;
+mod observation;
 mod pgoutput;
+mod rows;
+mod session;
 mod setup;
+mod shape;
 mod slot;
 mod snapshot;
-mod state;
 mod stream;
 mod table;
+mod timeline;
 mod types;
 mod user_types;
 mod values;
+mod visibility;
 
 pub(crate) use self::capture::Capture;
 pub use self::connection::Connection;

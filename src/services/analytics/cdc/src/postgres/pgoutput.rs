@@ -2,7 +2,7 @@
 
 use bytes::Buf as _;
 
-use super::catalog::ColumnInfo;
+use super::shape::Field;
 use crate::envelope::Change;
 
 /// PostgreSQL's epoch, the start of 2000, in Unix microseconds.
@@ -18,6 +18,15 @@ pub(super) enum Cell<'a> {
     Text(&'a str),
 }
 
+impl<'a> Cell<'a> {
+    pub(super) fn text(&self) -> Option<&'a str> {
+        match self {
+            Self::Text(text) => Some(text),
+            _ => None,
+        }
+    }
+}
+
 pub(super) type Tuple<'a> = Vec<Cell<'a>>;
 
 #[derive(Clone, Copy, Default)]
@@ -26,13 +35,13 @@ pub(super) struct Transaction {
     pub(super) commit_lsn: u64,
     /// The Unix time of its commit.
     pub(super) micros: i64,
-    pub(super) id: Option<u32>,
+    pub(super) id: u32,
 }
 
 /// The columns of a table as of the following changes.
 pub(super) struct Relation {
     pub(super) oid: u32,
-    pub(super) columns: Vec<ColumnInfo>,
+    pub(super) fields: Vec<Field>,
     /// The columns of the replica identity, or `None` if that is the whole row.
     pub(super) identity: Option<Vec<String>>,
 }
@@ -95,22 +104,21 @@ impl<'a> Reader<'a> {
         let _schema = self.name()?;
         let _name = self.name()?;
         let kind = self.byte()?;
-        let mut columns = Vec::new();
+        let mut fields = Vec::new();
         let mut identity = Vec::new();
         for _ in 0..self.0.try_get_u16().ok()? {
             let flags = self.byte()?;
             let name = self.name()?.to_owned();
             identity.extend((flags & 1 == 1).then(|| name.clone()));
-            columns.push(ColumnInfo {
+            fields.push(Field {
                 name,
                 type_oid: self.int()?,
                 type_modifier: self.int()?.cast_signed(),
-                is_required: false,
             });
         }
         Some(Relation {
             oid,
-            columns,
+            fields,
             identity: (kind != b'f').then_some(identity),
         })
     }
@@ -123,7 +131,7 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Message<'_>> {
         b'B' => Message::Begin(Transaction {
             commit_lsn: reader.long()?,
             micros: reader.long()?.cast_signed().checked_add(EPOCH_MICROS)?,
-            id: Some(reader.int()?),
+            id: reader.int()?,
         }),
         b'C' => {
             let _flags = reader.byte()?;

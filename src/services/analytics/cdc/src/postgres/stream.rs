@@ -51,6 +51,8 @@ pub(super) struct Stream {
     pub(super) previous_lsn: Option<u64>,
     /// The table that the last message has described.
     pub(super) described: Option<u32>,
+    /// The position that this connection has reached. After a restart it is behind the job's.
+    pub(super) reached: Position,
     last_change: Position,
     heard: Instant,
     feedback_due: Instant,
@@ -66,7 +68,7 @@ impl Stream {
     ) -> Result<Self> {
         let publication = escape_literal(&escape_identifier(publication));
         connection.start(&format!(
-            "START_REPLICATION SLOT {slot} LOGICAL {:X}/{:X} (proto_version '1', \
+            "START_REPLICATION SLOT \"{slot}\" LOGICAL {:X}/{:X} (proto_version '1', \
              publication_names {publication})",
             lsn >> 32,
             lsn as u32
@@ -77,6 +79,7 @@ impl Stream {
             transaction: None,
             previous_lsn: None,
             described: None,
+            reached: Position::before(lsn),
             last_change: Position::default(),
             heard: now,
             feedback_due: now + FEEDBACK_INTERVAL,

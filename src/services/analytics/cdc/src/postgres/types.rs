@@ -1,9 +1,13 @@
 //! The mapping of column types, as in Debezium's connector with its default settings.
 
-use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
 use tailwater_analytics_api::DecimalMode;
 
 use super::connection::{Connection, failed};
+use super::shape::Field;
+use super::user_types::FIRST_USER_OID;
 use crate::Result;
 use crate::schema::{DECIMAL, ENUM, PRECISION, Schema, Type, ZONED_TIMESTAMP};
 
@@ -12,7 +16,7 @@ pub(super) const NESTING_MAX: usize = 32;
 const JSON: &str = "io.debezium.data.Json";
 
 /// The way in which a type's text becomes a value.
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Clone)]
 pub(super) enum Parser {
     Text,
     Boolean,
@@ -51,8 +55,44 @@ struct TypeInfo {
     labels: Option<String>,
 }
 
-/// Returns the schema and the parser of a type. An unknown one is text.
-pub(super) fn resolve(
+/// The schemas and parsers of built-in types, which never change.
+#[derive(Default)]
+pub(super) struct TypeCache(BTreeMap<TypeUse, (Schema, Parser)>);
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct TypeUse {
+    oid: u32,
+    modifier: i32,
+    /// This is the one setting that can differ between the columns of a job.
+    has_decimal_strings: bool,
+}
+
+impl TypeCache {
+    /// Returns the schema and the parser of a field. An unknown type is text.
+    pub(super) fn resolve(
+        &mut self,
+        catalog: &mut Connection,
+        field: &Field,
+        decimals: DecimalMode,
+    ) -> Result<(Schema, Parser)> {
+        let key = TypeUse {
+            oid: field.type_oid,
+            modifier: field.type_modifier,
+            has_decimal_strings: decimals == DecimalMode::String,
+        };
+        if let Some(resolved) = self.0.get(&key) {
+            return Ok(resolved.clone());
+        }
+
+        let resolved = resolve(catalog, key.oid, key.modifier, decimals)?;
+        if key.oid < FIRST_USER_OID {
+            self.0.insert(key, resolved.clone());
+        }
+        Ok(resolved)
+    }
+}
+
+fn resolve(
     catalog: &mut Connection,
     mut oid: u32,
     mut modifier: i32,

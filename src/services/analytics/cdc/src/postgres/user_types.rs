@@ -7,7 +7,7 @@ use serde::Deserialize;
 use super::types::NESTING_MAX;
 
 /// PostgreSQL's `FirstNormalObjectId`. The types below it are built in.
-const FIRST_USER_OID: u32 = 16384;
+pub(super) const FIRST_USER_OID: u32 = 16384;
 
 /// An expression for the types that `t`, a row of `pg_type`, consists of. PostgreSQL 13 has no
 /// `rngmultitypid`.
@@ -53,6 +53,10 @@ impl UserTypes {
              pg_enum WHERE enumtypid = t.oid)
              )), '{{}}') FROM pg_type t WHERE t.oid = ANY({used}))"
         )
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     /// Returns whether a value has only the labels and attributes that its type has now. `depth`
