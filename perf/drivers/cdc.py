@@ -4,14 +4,16 @@ import contextlib
 import json
 import os
 import random
+import re
 import sys
 import time
 import urllib.request
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
-from confluent_kafka import Consumer, TopicPartition
+from confluent_kafka import Consumer, Producer, TopicPartition
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "tests"))
 from system.analytics.postgres import Postgres, debezium  # noqa: E402
@@ -19,6 +21,8 @@ from system.analytics.postgres import Postgres, debezium  # noqa: E402
 TIMEOUT_S, PING_INTERVAL_S, TRANSACTION_ROWS = 3600, 0.02, 100
 # CPU time counts after this share of the rows, so that a JVM has started and compiled its code.
 WARM_UP_SHARE = 0.2
+# A merge is measured with this many commits of this many updates, once its table has not changed for a while.
+UPDATE_COMMITS, UPDATES, QUIET_S = 20, 1000, 10
 ORDERS, PINGS = "shop.public.orders", "shop.public.pings"
 
 
@@ -160,27 +164,63 @@ class Run:
         self.capture_one_row(system)
         self.insert(rows)
         self.catch_up(1 + rows)
+        return self.peak_bytes()
+
+    def peak_bytes(self):
         return sum(int((it / "status").read_text().split("VmHWM:")[1].split()[0]) << 10 for it, _ in self.processes())
 
-    def merge(self, system, rows):
-        """Returns the rows per second of loading a Delta table and of updating a tenth of it, and the bytes that the update rewrites."""
+    def produce_orders(self, ids):
+        """Writes a change event for each ID. That is much faster than a capture, and leaves only the sink to measure."""
+        producer = Producer({"bootstrap.servers": self.broker, "queue.buffering.max.messages": 0, "linger.ms": 100})
+        for key in ids:
+            row = {"id": key, "count": random.randrange(8), "note": random.randbytes(16).hex()}
+            producer.produce(ORDERS, json.dumps({"op": "u", "source": {}, "after": row}), json.dumps({"id": key}))
+        assert producer.flush(TIMEOUT_S) == 0
 
-        def run_sink(name, count):
-            began = time.monotonic()
-            self.request(
-                "sinks", {"name": name, "topic": ORDERS, "sink": {"delta": str(Path.cwd() / "orders"), "mode": "merge"}}
-            )
-            wait(lambda: self.request(f"sinks/{name}")["records_written"] == count)
-            seconds = time.monotonic() - began
-            rewritten = self.request(f"sinks/{name}").get("bytes_rewritten", 0)
-            urllib.request.urlopen(urllib.request.Request(f"{self.url}/sinks/{name}", method="DELETE")).close()
-            return count / seconds, rewritten
+    @contextlib.contextmanager
+    def merging_sink(self, **settings):
+        """Merges the orders into a local Delta table. Waits until the backlog is committed and compacted."""
+        table = Path.cwd() / "orders"
+        self.request(
+            "sinks", {"name": "merge", "topic": ORDERS, "sink": {"delta": str(table), "mode": "merge", **settings}}
+        )
+        end = self.end_offset()
+        while [partition["committed_offset"] for partition in self.request("sinks/merge")["partitions"]] != [end]:
+            time.sleep(1)
+        wait(lambda: time.time() - (table / "_delta_log").stat().st_mtime > QUIET_S)
+        yield table
+        urllib.request.urlopen(urllib.request.Request(f"{self.url}/sinks/merge", method="DELETE")).close()
 
-        self.snapshot(system, rows)
-        load_rate, _ = run_sink("load", rows)
-        updated = self.sql("UPDATE orders SET count = count + 1 WHERE id % 10 = 1").rowcount
-        self.catch_up(rows + updated)
-        return load_rate, *run_sink("update", updated)
+    def merge_updates(self, _system, rows):
+        """Returns the bytes written and the CPU seconds for one commit of scattered updates, and the peak resident bytes."""
+
+        def size_of(table):
+            return sum(path.stat().st_size for path in table.rglob("*") if path.is_file())
+
+        def has_committed(table, offset):
+            return re.search(rf'"version":{offset}\b', max(table.glob("_delta_log/*.json")).read_text())
+
+        self.produce_orders(range(rows))
+        with self.merging_sink():
+            pass
+
+        with self.merging_sink(commit_interval_ms=100) as table:
+            size, seconds = size_of(table), self.cpu_seconds()
+            for done in range(1, UPDATE_COMMITS + 1):
+                self.produce_orders(random.sample(range(rows), UPDATES))
+                wait(lambda: has_committed(table, rows + done * UPDATES))
+            written, used = size_of(table) - size, self.cpu_seconds() - seconds
+        return written / UPDATE_COMMITS, used / UPDATE_COMMITS, self.peak_bytes()
+
+    def merge_load(self, _system, rows):
+        """Returns the CPU seconds for each tenth of a table with random keys, and the peak resident bytes."""
+        tenths = []
+        for _ in range(10):
+            self.produce_orders(str(uuid.uuid4()) for _ in range(rows // 10))
+            seconds = self.cpu_seconds()
+            with self.merging_sink():
+                tenths.append(self.cpu_seconds() - seconds)
+        return tenths, self.peak_bytes()
 
 
 def run(workload, system, size, *addresses):

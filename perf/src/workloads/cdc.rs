@@ -13,6 +13,11 @@ use crate::histogram::LatencyHistogram;
 use crate::sample::{RESIDENT, Sample};
 
 pub(crate) const CPU_RATE: &str = "rows per CPU time, 1/s";
+pub(crate) const WRITTEN: &str = "written for 1,000 updates, kB";
+pub(crate) const UPDATE_CPU: &str = "CPU time for 1,000 updates, ms";
+pub(crate) const LOAD_SLOWDOWN: &str = "CPU time of the last tenth over the first";
+pub(crate) const SMALL_TABLE_ROWS: usize = 250_000;
+pub(crate) const LARGE_TABLE_ROWS: usize = 10_000_000;
 const ROWS: usize = 1_000_000;
 const TRANSACTION_ROWS: usize = 5_000_000;
 const COMMITS: usize = 2000;
@@ -74,10 +79,19 @@ pub(crate) fn transaction(deployment: &mut Deployment, system: &str) -> Result<S
     ))
 }
 
-/// Measures merging a snapshot into a local Delta table, and then an update of every tenth row.
-pub(crate) fn merge(deployment: &mut Deployment) -> Result<Sample> {
-    let [loaded, updated, bytes]: [f64; 3] = run(deployment, "merge", "capture", ROWS)?;
-    Ok(Sample::of("loaded rows/s", loaded)
-        .with("updated rows/s", updated)
-        .with("rewritten by the updates, MB", bytes / 1e6))
+/// Measures commits of 1,000 scattered updates to a local Delta table of `rows` rows.
+pub(crate) fn merge_updates(deployment: &mut Deployment, rows: usize) -> Result<Sample> {
+    let [bytes, cpu_seconds, resident_bytes]: [f64; 3] =
+        run(deployment, "merge_updates", "capture", rows)?;
+    Ok(Sample::of(WRITTEN, bytes / 1e3)
+        .with(UPDATE_CPU, cpu_seconds * 1e3)
+        .with(RESIDENT, resident_bytes / 1e6))
+}
+
+/// Measures how much a merge slows down while it loads a local Delta table with UUID keys.
+pub(crate) fn merge_load(deployment: &mut Deployment) -> Result<Sample> {
+    let (cpu_seconds, resident_bytes): ([f64; 10], f64) =
+        run(deployment, "merge_load", "capture", LARGE_TABLE_ROWS)?;
+    Ok(Sample::of(LOAD_SLOWDOWN, cpu_seconds[9] / cpu_seconds[0])
+        .with(RESIDENT, resident_bytes / 1e6))
 }

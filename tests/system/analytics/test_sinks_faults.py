@@ -87,7 +87,15 @@ class ProxiedMerges(ProxiedSinks):
     """Merging sinks, and random changes to the table `model`."""
 
     PARTITIONS = 1
-    STEPS = [("add-snapshot",), ("PUT ", "_delta_log"), ("PUT ", "/snap-"), ("GET ", ".parquet"), ("PUT ", ".parquet")]
+    STEPS = [
+        ("add-snapshot",),
+        ("PUT ", "_delta_log"),
+        ("PUT ", "/snap-"),
+        ("PUT ", "deletion_vector_"),
+        ("PUT ", "-deletes.parquet"),
+        ("GET ", ".parquet"),
+        ("PUT ", ".parquet"),
+    ]
 
     def create_sinks(self, catalog, **settings):
         self.model, self.random = {}, random.Random(1)

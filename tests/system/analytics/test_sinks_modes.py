@@ -72,6 +72,7 @@ def test_command_line_merges_a_keyed_topic(broker, service, cli, lake):
         table.location,
         "--mode",
         "merge",
+        "--copy-on-write",
         "--commit-interval",
         "100ms",
         "--wait",
@@ -80,6 +81,47 @@ def test_command_line_merges_a_keyed_topic(broker, service, cli, lake):
     assert service.wait_until_caught_up("sinks", table.name)["status"]["bytes_rewritten"] > 0
     assert table.select("n", "_key") == [(4, "a"), (6, "\\x0000000001ff")]
     assert "rewritten" in cli.text("sinks", "status", table.name).lower()
+    # This reader rejects a table that may have deletion vectors.
+    assert len(table.load().to_pyarrow_table()) == 2
+
+
+def test_updates_mark_rows_as_deleted_and_rewrite_nothing(service, lake):
+    sinks = Sinks(lake, [change("c", id=n, part=f"p {n % 2}", n=0) for n in range(100)], partition_by="part")
+    for version in (1, 2):
+        sinks.send(change("u", id=version, part="p 0", n=version), change("d", id=90 + version))
+    assert sinks.select("id", "n") == [(n, n if n < 3 else 0) for n in range(100) if n not in (91, 92)]
+    assert sinks.iceberg.load().current_snapshot().summary["total-position-deletes"] == "4"
+    assert len(sinks.iceberg.load().scan("n = 0 and id < 3").to_arrow()) == 1
+    for table in sinks.tables:
+        assert not service.wait_until_caught_up("sinks", table.name)["status"].get("bytes_rewritten")
+
+
+def test_other_engines_delete_compact_and_vacuum_rows_with_deletes(service, lake):
+    sinks = Sinks(lake, [change("c", id=n, n=0, text=f"text {n}") for n in range(8)])
+    sinks.send(change("d", id=0), change("u", id=1, n=1, text=UNCHANGED))
+    sinks.delta.load().create_checkpoint()
+    sinks.delta.load().vacuum(0, dry_run=False, enforce_retention_duration=False, full=True)
+    service.kill()
+    service.start()
+    sinks.send(change("d", id=2))
+
+    for table in sinks.tables:
+        table.load().delete("id = 3")
+    sinks.send(change("u", id=4, n=1, text=UNCHANGED))
+    sinks.delta.load().optimize.compact()
+    sinks.send(change("u", id=5, n=1, text=UNCHANGED), change("d", id=6))
+    assert sinks.select("id", "n", "text") == [(n, int(n < 7), f"text {n}") for n in (1, 4, 5, 7)]
+
+
+def test_existing_delta_table_gets_deletion_vectors_once_it_enables_them(broker, lake):
+    broker.produce(topic := broker.topic(), [change("c", id=n) for n in range(3)])
+    [table] = lake.caught_up(lake.create(topic, [Delta(lake)], mode="merge", copy_on_write=True))
+    lake.delete([table])
+    table.load().alter.set_table_properties({"delta.enableDeletionVectors": "true"})
+    broker.produce(topic, [change("d", id=1)])
+    lake.caught_up(lake.create(topic, [table], mode="merge"))
+    assert table.select("id") == [(0,), (2,)]
+    assert list(table.directory.glob("deletion_vector_*.bin"))
 
 
 def test_rows_move_between_partitions_and_keep_unchanged_values(lake):
@@ -117,8 +159,11 @@ def test_unchanged_value_follows_a_new_key_and_is_never_invented(broker, service
     lake.caught_up(lake.create(sinks.topic, sinks.tables, mode="merge", commit_interval_ms=86_400_000))
     assert sinks.select("id", "text") == [(2, "large")]
     lake.delete(sinks.tables)
-    lake.create(sinks.topic, sinks.tables, mode="merge")
-    sinks.assert_fail([change("u", id=3, text=UNCHANGED)], "previous value is unknown")
+    lake.create(sinks.topic, sinks.tables, mode="merge", commit_interval_ms=100)
+    sinks.send(change("u", id=3, text=UNCHANGED))
+    assert sinks.select("id", "text") == [(2, "large")]
+    assert "was skipped" in service.wait_until_caught_up("sinks", sinks.delta.name)["status"]["warning"]
+    sinks.assert_fail([change("c", id=3, text=None), change("u", id=3, text=UNCHANGED)], "previous value is unknown")
     lake.delete(sinks.tables)
     lake.caught_up(lake.create(sinks.topic, sinks.tables, "skip", mode="merge"))
     assert sinks.select("id", "text") == [(2, "large"), (3, None)]
@@ -479,8 +524,8 @@ def test_other_engines_rewrite_the_table(lake):
 def test_delta_features_and_int96_timestamps(broker, service, lake):
     topic, tables = broker.topic(), [Delta(lake) for _ in range(3)]
     broker.produce(topic, [change("c", id=n, until="9999-12-31T00:00:00Z") for n in (1, 2)])
-    vectors, append_only, spark = lake.caught_up(lake.create(topic, tables, mode="merge", types=["until=timestamp"]))
-    vectors.load().alter.add_feature(TableFeatures.DeletionVectors, allow_protocol_versions_increase=True)
+    feed, append_only, spark = lake.caught_up(lake.create(topic, tables, mode="merge", types=["until=timestamp"]))
+    feed.load().alter.add_feature(TableFeatures.ChangeDataFeed, allow_protocol_versions_increase=True)
     append_only.load().alter.set_table_properties({"delta.appendOnly": "true"})
     pyarrow.parquet.write_table(
         spark.read(), file := spark.directory / "spark.parquet", use_deprecated_int96_timestamps=True
@@ -495,7 +540,7 @@ def test_delta_features_and_int96_timestamps(broker, service, lake):
     }
     (spark.directory / f"_delta_log/{spark.load().version() + 1:020}.json").write_text(json.dumps({"add": add}))
     broker.produce(topic, [change("d", id=1)])
-    service.wait_for_state("sinks", vectors.name, "failed", "deletionVectors")
+    service.wait_for_state("sinks", feed.name, "failed", "changeDataFeed")
     service.wait_for_state("sinks", append_only.name, "failed", "appendOnly")
     assert lake.caught_up([spark])[0].select("id", "until") == [(2, datetime(9999, 12, 31, tzinfo=UTC))]
 
@@ -536,8 +581,11 @@ def test_small_files_are_compacted(lake):
     assert sinks.select("n", "part_id", "new1") == [
         (n, part, n if n >= 4 else None) for n in range(8) for part in range(8)
     ]
+    lake.broker.wait(
+        "the compactions are committed",
+        lambda: len(sinks.iceberg.load().scan().plan_files()) < 64 > len(sinks.delta.load().file_uris()),
+    )
     iceberg, delta = sinks.iceberg.load(), sinks.delta.load()
-    assert len(iceberg.scan().plan_files()) < 64 > len(delta.file_uris())
     assert "replace" in [it.summary.operation.value for it in iceberg.snapshots()] and "OPTIMIZE" in [
         it["operation"] for it in delta.history()
     ]

@@ -147,7 +147,21 @@ pub(super) fn captures(t: &mut Table<'_>) {
         cdc::transaction(deployment, "capture")
     })
     .target(metric(RESIDENT).at_most(f64::from(256 << 20) / 1e6));
-    t.row("merge", cdc::merge);
+
+    let small_table = "merge/updates/small";
+    let resident_mb_max = f64::from(512 << 20) / 1e6;
+    t.row(small_table, |deployment| {
+        cdc::merge_updates(deployment, cdc::SMALL_TABLE_ROWS)
+    });
+    t.row("merge/updates/large", |deployment| {
+        cdc::merge_updates(deployment, cdc::LARGE_TABLE_ROWS)
+    })
+    .target(metric(cdc::WRITTEN).over(small_table).at_most(2.0))
+    .target(metric(cdc::UPDATE_CPU).over(small_table).at_most(2.0))
+    .target(metric(RESIDENT).at_most(resident_mb_max));
+    t.row("merge/load", cdc::merge_load)
+        .target(metric(cdc::LOAD_SLOWDOWN).at_most(1.5))
+        .target(metric(RESIDENT).at_most(resident_mb_max));
 }
 
 pub(super) fn protocol_gateways(t: &mut Table<'_>) {

@@ -104,6 +104,8 @@ pub(crate) struct FileStore {
     pub options: TableOptions,
     /// The format's rule for the name of a new file.
     pub naming: fn(&TableOptions, &DataFile) -> String,
+    /// A directory for the sink's own files, which readers and other engines' cleanups skip.
+    pub private_directory: &'static str,
 }
 
 impl FileStore {
@@ -268,6 +270,9 @@ pub(crate) struct TableOptions {
     pub overwriting_job: Option<Uuid>,
     /// Whether the sink wants to delete single rows, which the table may not allow.
     pub deletes_rows: bool,
+    /// Whether this is the staging table of a reload, which only sinks read. Its columns may have
+    /// any type, and its partitions have no directories.
+    pub is_staging: bool,
 }
 
 impl TableOptions {
@@ -294,6 +299,9 @@ impl TableOptions {
 
     /// Returns a file's name in a Hive-style layout.
     pub(crate) fn hive_name(&self, file: &DataFile) -> String {
+        if self.is_staging {
+            return format!("{}.parquet", file.id);
+        }
         let fields = self.partitioning.iter().zip(&file.partition);
         let directories: String = fields
             .map(|(by, value)| by.directory(value) + "/")

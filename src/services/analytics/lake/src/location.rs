@@ -39,6 +39,8 @@ pub(crate) struct Location {
     url: String,
     store: Arc<dyn ObjectStore>,
     root: Path,
+    /// What the store appends to the name of each file.
+    suffix: &'static str,
 }
 
 impl Location {
@@ -76,17 +78,20 @@ impl Location {
                 url,
                 store: store.into(),
                 root,
+                suffix: "",
             })
         })
         .await
     }
 
-    /// Returns the location of a directory below this one.
-    pub(crate) fn child(&self, directory: &str) -> Result<Self> {
+    /// Returns the location of a directory below this one, in which the name of each file is stored
+    /// with `suffix` appended.
+    pub(crate) fn child(&self, directory: &str, suffix: &'static str) -> Result<Self> {
         Ok(Self {
             url: self.url_of(directory),
             store: Arc::clone(&self.store),
-            root: self.path(directory)?,
+            root: self.directory_path(directory)?,
+            suffix,
         })
     }
 
@@ -246,7 +251,7 @@ impl Location {
         directory: &str,
         mut visit: impl FnMut(&str, &ObjectMeta),
     ) -> Result<()> {
-        let path = self.path(directory)?;
+        let path = self.directory_path(directory)?;
         let mut files = self.store.list(Some(&path));
         let prefix = format!("{path}/");
         for _ in 0..LISTED_FILES_MAX {
@@ -257,7 +262,9 @@ impl Location {
             else {
                 return Ok(());
             };
-            if let Some(name) = file.location.as_ref().strip_prefix(&prefix) {
+            if let Some(name) = file.location.as_ref().strip_prefix(&prefix)
+                && let Some(name) = name.strip_suffix(self.suffix)
+            {
                 visit(name, &file);
             }
         }
@@ -267,8 +274,12 @@ impl Location {
         )))
     }
 
-    /// Rejects names with `..` or empty segments.
     fn path(&self, name: &str) -> Result<Path> {
+        self.directory_path(&format!("{name}{}", self.suffix))
+    }
+
+    /// Rejects names with `..` or empty segments.
+    fn directory_path(&self, name: &str) -> Result<Path> {
         Path::parse(format!("{}/{name}", self.root)).or_fatal("use a file name")
     }
 

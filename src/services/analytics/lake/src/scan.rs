@@ -201,7 +201,9 @@ impl FileReader {
             .with_projection(ProjectionMask::roots(self.metadata.parquet_schema(), roots))
             .with_batch_size(batch_rows as usize);
         if rows.len() < u64::from(self.row_count) {
-            let ranges = rows.iter().map(|row| row as usize..row as usize + 1);
+            let mut positions = rows.iter();
+            let ranges = std::iter::from_fn(|| positions.next_range())
+                .map(|range| *range.start() as usize..*range.end() as usize + 1);
             let selection = RowSelection::from_consecutive_ranges(ranges, self.row_count as usize);
             decoder = decoder
                 .with_row_selection(selection)

@@ -316,6 +316,7 @@ impl JobType for Sinks {
                 removes_files: spec.removes_files(),
                 overwriting_job: (spec.mode == SinkMode::Overwrite).then_some(context.id),
                 deletes_rows: spec.mode == SinkMode::Merge && !spec.copy_on_write,
+                is_staging: false,
             },
             history: context.history.clone().unwrap_or(TopicHistory {
                 id: context.topic.id,

@@ -62,26 +62,10 @@ pub(crate) struct DeltaCommitter {
     /// The `metaData` action for the next commit.
     new_metadata: Option<Value>,
     listing: FileListing,
-    /// Whether only sinks read the table, whose columns may then have any type.
-    is_private: bool,
 }
 
 impl DeltaCommitter {
     pub(crate) async fn open(location: Location, options: TableOptions) -> Result<Self> {
-        Self::load(location, options, false).await
-    }
-
-    /// Opens a table that only sinks read, such as the staging table of a reload.
-    pub(crate) async fn open_private(location: Location, options: TableOptions) -> Result<Self> {
-        Self::load(location, options, true).await
-    }
-
-    /// Lets the next schema be any other, as for a new table. Its commit must remove all files.
-    pub(crate) fn forget_schema(&mut self) {
-        self.schema = None;
-    }
-
-    async fn load(location: Location, options: TableOptions, is_private: bool) -> Result<Self> {
         location.check_conditional_writes().await?;
         let state = LogState::load(&location, &options).await?;
         let mut this = Self {
@@ -93,7 +77,6 @@ impl DeltaCommitter {
             schema: None,
             new_metadata: None,
             listing: FileListing::default(),
-            is_private,
         };
 
         // Check that the sink can write to an existing table, and hide its derived columns.
@@ -113,10 +96,15 @@ impl DeltaCommitter {
         Ok(this)
     }
 
+    /// Lets the next schema be any other, as for a new table. Its commit must remove all files.
+    pub(crate) fn forget_schema(&mut self) {
+        self.schema = None;
+    }
+
     fn stored_schema(&self) -> Result<Schema> {
         let text = self.state.metadata["schemaString"].as_str();
-        if self.is_private {
-            schema::parse_private(text.unwrap_or_default())
+        if self.options.is_staging {
+            schema::parse_staged(text.unwrap_or_default())
         } else {
             schema::parse(text.unwrap_or_default())
         }
@@ -313,8 +301,8 @@ impl Committer for DeltaCommitter {
         if self.state.next_version == 0 && self.options.deletes_rows {
             metadata["configuration"][ENABLE_VECTORS] = "true".into();
         }
-        metadata["schemaString"] = if self.is_private {
-            schema::format_private(&Schema::new(fields))?.into()
+        metadata["schemaString"] = if self.options.is_staging {
+            schema::format_staged(&Schema::new(fields))?.into()
         } else {
             schema::format(&fields.into())?.into()
         };
@@ -371,6 +359,7 @@ impl Committer for DeltaCommitter {
             location: self.location.clone(),
             options: self.options.clone(),
             naming: TableOptions::hive_name,
+            private_directory: "_tailwater",
         })
     }
 

@@ -50,15 +50,15 @@ pub(super) fn has_local_timestamps(schema: &Schema) -> bool {
     schema.flattened_fields().iter().any(is_local)
 }
 
-/// Formats the schema of a private table, which may have types that Delta Lake lacks. The result is
+/// Formats the schema of a staging table, which may have types that Delta Lake lacks. The result is
 /// a JSON array with the bytes of an Arrow stream.
-pub(super) fn format_private(schema: &Schema) -> Result<String> {
+pub(super) fn format_staged(schema: &Schema) -> Result<String> {
     let bytes = StreamWriter::try_new(Vec::new(), schema).and_then(StreamWriter::into_inner);
     Ok(json!(bytes.or_fatal("store the schema")?).to_string())
 }
 
-/// Reverses [`format_private`].
-pub(super) fn parse_private(text: &str) -> Result<Schema> {
+/// Reverses [`format_staged`].
+pub(super) fn parse_staged(text: &str) -> Result<Schema> {
     const READING: &str = "read the staging table's schema";
     let bytes: Vec<u8> = serde_json::from_str(text).or_fatal(READING)?;
     let stream = StreamReader::try_new(bytes.as_slice(), None).or_fatal(READING)?;

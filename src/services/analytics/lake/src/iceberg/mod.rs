@@ -418,6 +418,8 @@ impl Committer for IcebergCommitter {
             location: self.table.as_ref()?.location.clone(),
             options: self.options.clone(),
             naming: |_, file| snapshot::data_name(file),
+            // A table bucket may reject files outside `data` and `metadata`.
+            private_directory: "data/_tailwater",
         })
     }
 

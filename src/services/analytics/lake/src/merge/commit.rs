@@ -9,6 +9,7 @@ use tailwater_source::Offsets;
 
 use super::columns::RowConversion;
 use super::pending::PendingChanges;
+use super::reload::StagingPlace;
 use super::resolution::{Doubts, Resolution, ValueRequests};
 use super::{Merger, join_warnings, keys, reload};
 use crate::committer::{FileChanges, Operation, RowDeletes, StoredFile};
@@ -158,20 +159,21 @@ async fn index_new_files(output: &mut TableOutput, index: &mut KeyIndex) -> Resu
     index.add(&location, &*output.schema()?, files).await
 }
 
-/// Returns the table's location with its current credentials, which a long commit renews.
-fn current_location(output: &TableOutput, directory: Option<&str>) -> Result<Location> {
+/// Returns the location of the table, or of its `staging` table, with the current credentials. A
+/// long commit renews those.
+fn current_location(output: &TableOutput, staging: Option<&StagingPlace>) -> Result<Location> {
     let location = output.committer.store().ok_or_else(conflict)?.location;
-    match directory {
-        Some(directory) => location.child(directory),
+    match staging {
+        Some(staging) => staging.location_in(&location),
         None => Ok(location),
     }
 }
 
-/// Writes the remaining rows of `files` to the output. They are in the table's location, or in a
-/// `directory` below it.
+/// Writes the remaining rows of `files` to the output. They belong to the table, or to its
+/// `staging` table.
 pub(super) async fn copy_files(
     output: &mut TableOutput,
-    directory: Option<&str>,
+    staging: Option<&StagingPlace>,
     mut files: Vec<Arc<StoredFile>>,
     conversion: &RowConversion,
 ) -> Result<()> {
@@ -180,7 +182,7 @@ pub(super) async fn copy_files(
     files.sort_by_cached_key(|file| (is_small(file), file.partition.clone()));
 
     for group in files.chunks(CONCURRENT_REQUESTS) {
-        let location = current_location(output, directory)?;
+        let location = current_location(output, staging)?;
         let mut readers = FileReader::open_all(&location, group.to_vec());
         while let Some(reader) = readers.try_next().await? {
             let mut scan = reader.scan(conversion.stored_schema())?;

@@ -16,6 +16,7 @@
 
 use std::sync::{Arc, Mutex};
 
+use arrow::datatypes::Schema;
 use tailwater_service::lock;
 use tailwater_source::Offsets;
 
@@ -26,12 +27,15 @@ use crate::committer::{Committer, FileChanges, FileStore, Operation, TableOption
 use crate::delta::DeltaCommitter;
 use crate::error::{Result, conflict};
 use crate::failover::of_partitions;
-use crate::location::PROBE_NAME;
+use crate::location::{Location, PROBE_NAME};
 use crate::output::TableOutput;
 
 /// The made-up partition whose offset in a staging table is 1 once the reload is complete. A
 /// failover has partition -1.
 const COMPLETION: i32 = -2;
+/// What ends the name of each file of a staging table, whatever its format. A table bucket may
+/// accept only the extensions of Iceberg's files, as that of SeaweedFS does.
+const FILE_SUFFIX: &str = ".avro";
 /// The number of files that are listed for deletion at a time.
 const DELETED_FILES_MAX: usize = 10_000;
 
@@ -56,7 +60,7 @@ impl Reload {
 }
 
 /// The place of the staging table that belongs to a table's current offsets.
-struct StagingPlace {
+pub(super) struct StagingPlace {
     store: FileStore,
     /// The sum of the table's offsets, which grows with each commit that has records.
     generation: i128,
@@ -71,33 +75,38 @@ impl StagingPlace {
         })
     }
 
-    /// Returns the directory of all of the topic's staging tables. Other engines' cleanups skip a
-    /// directory that starts with an underscore.
+    /// Returns the directory of all of the topic's staging tables. A table bucket may reject dots.
     fn parent(&self) -> String {
-        format!("_tailwater/{}/reloads", self.store.options.source)
+        let source = self.store.options.source.replace('.', "_");
+        format!("{}/reloads/{source}", self.store.private_directory)
     }
 
-    fn directory(&self) -> String {
-        format!("{}/{}", self.parent(), self.generation)
+    /// Returns the staging table's location, given that of the `table`.
+    pub(super) fn location_in(&self, table: &Location) -> Result<Location> {
+        table.child(
+            &format!("{}/{}", self.parent(), self.generation),
+            FILE_SUFFIX,
+        )
     }
 
+    /// Returns whether the staging table has ever been opened, which leaves a probe.
     async fn exists(&self) -> Result<bool> {
-        let probe = format!("{}/{PROBE_NAME}", self.directory());
-        self.store.location.exists(&probe).await
+        let location = self.location_in(&self.store.location)?;
+        location.exists(PROBE_NAME).await
     }
 
     async fn open(&self) -> Result<DeltaCommitter> {
         let options = TableOptions {
             deletes_rows: true,
+            is_staging: true,
             ..self.store.options.clone()
         };
-        let location = self.store.location.child(&self.directory())?;
-        Box::pin(DeltaCommitter::open_private(location, options)).await
+        let location = self.location_in(&self.store.location)?;
+        Box::pin(DeltaCommitter::open(location, options)).await
     }
 
     /// Deletes this staging table and all earlier ones. The table's offsets must have moved on.
-    async fn delete(&self) -> Result<()> {
-        let location = &self.store.location;
+    async fn delete(&self, location: &Location) -> Result<()> {
         let parent = self.parent();
         loop {
             let mut names = Vec::new();
@@ -128,14 +137,15 @@ pub(crate) async fn start_reload(
 ) -> Result<()> {
     lock(merger).start_over();
 
+    if !output.is_reloading() && output.committer.schema().is_none() {
+        // Without a table there is nothing to protect.
+        return Ok(());
+    }
+
     let table = match &mut output.reload {
         Some(reload) => &mut reload.table,
         None => &mut output.committer,
     };
-    if table.schema().is_none() {
-        // Without a table there is nothing to protect.
-        return Ok(());
-    }
     table.renew_credentials().await?;
     let place = StagingPlace::of(&**table)?;
     let mut staging = place.open().await?;
@@ -159,7 +169,8 @@ pub(crate) fn finish_reload(output: &mut TableOutput) {
 /// Continues the reload that an earlier writer has left in a table that has just been opened. If
 /// the reload is complete, it is published.
 pub(crate) async fn resume_reload(output: &mut TableOutput) -> Result<()> {
-    if output.committer.schema().is_none() {
+    // A Delta table does not exist before its first commit, but it can have a staging table.
+    if output.committer.store().is_none() {
         return Ok(());
     }
     let place = StagingPlace::of(&*output.committer)?;
@@ -197,24 +208,26 @@ pub(super) async fn publish(
     };
     let mut staging = std::mem::replace(&mut output.committer, table);
 
+    let place = StagingPlace::of(&*output.committer)?;
+
     // A reload without rows has no columns either, and the table keeps its own.
     if staging.schema().is_some() {
         let (_, files) = staging.files().await?;
         let conversion = adopt_columns(output, &*staging).await?;
-        let directory = StagingPlace::of(&*output.committer)?.directory();
-        Box::pin(copy_files(output, Some(&directory), files, &conversion)).await?;
+        Box::pin(copy_files(output, Some(&place), files, &conversion)).await?;
+    } else if output.committer.schema().is_none() {
+        return Ok(());
     }
     output.flush().await?;
 
-    let place = StagingPlace::of(&*output.committer)?;
-    let (_, replaced) = output.committer.files().await?;
+    let (location, replaced) = output.committer.files().await?;
     output.committer.set_fingerprints(staging.fingerprints());
     output.committer.set_key_state(key_state);
     let changes = FileChanges::removing(Operation::Overwrite, replaced);
     output.commit(changes, offsets).await?;
 
     // The commit has taken effect. What is left over now is deleted after the next reload.
-    if let Err(error) = place.delete().await {
+    if let Err(error) = place.delete(&location).await {
         tracing::warn!(topic = output.options.topic, %error, "deleting a staging table failed");
     }
     Ok(())
@@ -223,7 +236,8 @@ pub(super) async fn publish(
 /// Gives the table the columns of `staging`, and returns the conversion for the staged rows.
 async fn adopt_columns(output: &mut TableOutput, staging: &dyn Committer) -> Result<RowConversion> {
     let staged = staging.schema().ok_or_else(conflict)?;
-    let current = output.schema()?;
+    let current = output.committer.schema();
+    let current = current.unwrap_or_else(|| Arc::new(Schema::empty()));
 
     // A column that the table already has keeps its identity.
     let mut columns = Vec::new();

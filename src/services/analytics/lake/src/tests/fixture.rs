@@ -172,6 +172,7 @@ impl Fixture {
             removes_files: self.spec.removes_files(),
             overwriting_job: (self.spec.mode == SinkMode::Overwrite).then_some(uuid::Uuid::nil()),
             deletes_rows: self.spec.mode == SinkMode::Merge && !self.spec.copy_on_write,
+            is_staging: false,
         }))
         .await
     }

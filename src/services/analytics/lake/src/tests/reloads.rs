@@ -93,6 +93,27 @@ async fn reload_replaces_rows_and_columns_at_its_end_across_restarts() {
 }
 
 #[tokio::test]
+async fn reload_that_precedes_the_first_commit_is_resumed() {
+    for format in FORMATS {
+        let table = table(format, SinkMode::Merge).await;
+        let mut writer = table.open("orders").await.unwrap();
+        write(&mut writer, 0, [upsert(1, json!({"old": "a"}))])
+            .await
+            .unwrap();
+        start_reload(&table, &mut writer).await.unwrap();
+        merge(&mut writer, [upsert(2, json!({"new": "b"}))])
+            .await
+            .unwrap();
+
+        let mut writer = table.open("orders").await.unwrap();
+        assert_eq!(next_offset(&writer), 1, "{format:?}");
+        merge::finish_reload(writer.merge_state().1);
+        writer.commit(&[(0, 2)].into()).await.unwrap();
+        assert_eq!(column(&table, "new"), texts([(2, "b")]));
+    }
+}
+
+#[tokio::test]
 async fn reload_without_rows_empties_the_table() {
     for format in FORMATS {
         let table = partitioned_table(format).await;
