@@ -109,10 +109,13 @@ fn shard_direct_eliminates_cross_shard_requests() {
     let dir = scratch();
     let counted = counted_after_use(direct(dir.path(), "3"), dir.path());
     assert_eq!(counted("cross_shard_requests"), None, "zeros are not shown");
+
+    // Without shard-direct routing, the same workload must be counted. How many requests it takes
+    // depends on how the clients batch.
     let dir = scratch();
     let as_one = Options::new(&dir.path().join("data")).flag("--shards", "3");
     let counted = counted_after_use(as_one, dir.path());
-    assert!(counted("cross_shard_requests").is_some_and(|requests| requests > 10));
+    assert!(counted("cross_shard_requests").is_some());
 }
 
 #[test]
