@@ -19,13 +19,10 @@ class Postgres(contextlib.AbstractContextManager):
     """A running server with TLS. Only `postgres` needs no password. It is Debian's version, or conda-forge's with `is_newest`."""
 
     def __init__(self, is_newest=False, standby_of=None, **settings):
-        self.user = "nobody" if os.geteuid() == 0 else None
         self.port = free_port()
         self.directory = Path(tempfile.mkdtemp())
         self.certificate = self.directory / "data/server.crt"
         self.programs = self.find_newest() if is_newest else max(Path("/usr/lib/postgresql").glob("*/bin"))
-        if self.user:
-            shutil.chown(self.directory, self.user)
 
         if standby_of:
             source = f"host=127.0.0.1 port={standby_of.port} user=postgres dbname=postgres"
@@ -74,11 +71,9 @@ class Postgres(contextlib.AbstractContextManager):
 
     def run(self, *command):
         environment = {"PATH": f"{self.programs}:{os.environ['PATH']}", "PGDATA": str(self.directory / "data")}
-        if self.user:
-            # The server refuses to run as root, and its programs can be below root's home directory.
-            identity = [f"--reuid={self.user}", "--regid=65534", "--clear-groups"]
-            capabilities = ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]
-            command = ["setpriv", *identity, *capabilities, *command]
+        if os.geteuid() == 0:
+            # The server refuses to run as root, and another real user may be unable to read its programs.
+            command = ["unshare", "--map-user=65534", "--map-group=65534", *command]
         subprocess.run(command, cwd=self.directory, env=environment, check=True, stdout=subprocess.DEVNULL)
 
     def stop(self, mode):

@@ -230,27 +230,44 @@ impl Capture {
         self.log = Some(log);
 
         // A finished scan is forgotten once the stream has passed it, before its IDs wrap around.
-        self.warnings.clear();
         let mut passed = Vec::new();
         for (name, table) in tables.all() {
             let scan_lsn = table.scan_point.as_ref().map(|point| point.insert_lsn);
             if table.state.snapshot().is_none() && scan_lsn.is_some_and(|lsn| lsn <= stream_lsn) {
                 passed.push(name.clone());
             }
-            if let Some(obstacle) = &table.reading.obstacle
-                && table.state.snapshot().is_some()
-            {
-                let warning = format!("the snapshot of {name} is held up: {obstacle}");
-                self.warnings.insert(0, warning);
-            }
-            if let Some(info) = &table.info {
-                self.warnings.extend(info.warnings(&session.rules));
-            }
         }
         for name in passed {
             tables.get_mut(&name).scan_point = None;
         }
+
+        self.warnings = self.find_warnings();
         Ok(())
+    }
+
+    /// Returns what holds up the snapshots, and then what the topics lack.
+    fn find_warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if self.session.unseen.first_lsn().is_some() {
+            let warning = "snapshots and migrations are held up by a commit that is waiting for a \
+                           synchronous standby";
+            warnings.push(warning.to_owned());
+        }
+
+        for (name, table) in self.tables.all() {
+            if let Some(obstacle) = &table.reading.obstacle
+                && table.state.snapshot().is_some()
+            {
+                warnings.push(format!("the snapshot of {name} is held up: {obstacle}"));
+            }
+        }
+        for table in self.tables.all().values() {
+            if let Some(info) = &table.info {
+                warnings.extend(info.warnings(&self.session.rules));
+            }
+        }
+        warnings.truncate(WARNINGS_MAX);
+        warnings
     }
 
     /// Works until `deadline`, or until the records fill a commit.
@@ -510,7 +527,7 @@ impl Processor for Capture {
             end_position: self.log.as_ref().map(|log| log.end_lsn),
             retained_bytes: self.log.as_ref().and_then(|log| log.retained_bytes),
             snapshot: self.progress.is_none().then(SnapshotProgress::default),
-            warnings: self.warnings.iter().take(WARNINGS_MAX).cloned().collect(),
+            warnings: self.warnings.clone(),
             ..SourceStatus::default()
         };
 

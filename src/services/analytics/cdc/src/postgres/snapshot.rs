@@ -390,8 +390,6 @@ fn begin(
     // Every query takes this lock. Taking it first keeps a rewrite from hiding all rows.
     let lock = format!("LOCK TABLE {} IN ACCESS SHARE MODE;", info.reference());
     let Some(point) = session.unseen.begin_read(connection, &lock, PATIENCE)? else {
-        let obstacle = "a commit is waiting for a synchronous standby";
-        table.reading.obstacle = Some(obstacle.to_owned());
         return Ok(None);
     };
 
