@@ -6,8 +6,6 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::CdcSpec;
-
 /// The table that a sink writes, and how. Exactly one of `iceberg`, `delta` and `parquet` must be
 /// set.
 ///
@@ -29,7 +27,8 @@ pub struct SinkSpec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub table: Option<String>,
     /// Instead of a topic, the change data capture job whose tables the sink merges, each into a
-    /// table of its own. `delta` is then the parent of those tables.
+    /// table of its own. It is the job's name, or its topic prefix if it has one. `delta` is then
+    /// the parent of the tables.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub capture: Option<String>,
     /// The Iceberg namespace for the tables of `capture`.
@@ -130,7 +129,7 @@ impl SinkSpec {
     /// Returns the pattern of the topics of [`SinkSpec::capture`], such as `shop.*.*`.
     #[must_use]
     pub fn capture_topics(&self) -> Option<String> {
-        Some(CdcSpec::topic(self.capture.as_ref()?, "") + "*.*")
+        Some(format!("{}.*.*", self.capture.as_ref()?))
     }
 
     /// Returns the name of the table for a topic of [`SinkSpec::capture`]. It has only lower-case
@@ -144,7 +143,9 @@ impl SinkSpec {
     /// ```
     #[must_use]
     pub fn table_name(&self, topic: &str) -> Option<String> {
-        let table = topic.strip_prefix(&CdcSpec::topic(self.capture.as_ref()?, ""))?;
+        let table = topic
+            .strip_prefix(self.capture.as_ref()?)?
+            .strip_prefix('.')?;
         let name = table.replace(|character: char| !character.is_ascii_alphanumeric(), "_");
         Some(name.trim_start_matches('_').to_ascii_lowercase())
     }

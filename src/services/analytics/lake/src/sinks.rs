@@ -197,7 +197,9 @@ fn check_capture(spec: &SinkSpec) -> Result<()> {
     let mistake = match &spec.capture {
         None if spec.namespace.is_some() => "--namespace needs --capture",
         None => return Ok(()),
-        Some(name) if name.is_empty() => "--capture needs the name of a capture",
+        Some(name) if name.is_empty() || name.contains(['*', ',']) => {
+            "--capture needs the name of one capture, or its topic prefix"
+        }
         Some(_) if spec.mode != SinkMode::Merge => "--capture needs --mode merge",
         Some(_) if spec.table.is_some() || spec.iceberg.is_some() != spec.namespace.is_some() => {
             "--capture needs either --iceberg with --namespace, or --delta"

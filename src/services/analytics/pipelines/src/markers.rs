@@ -27,7 +27,7 @@ impl PassedMarkers {
 
         // A reload replaces all rows of the output, so they must all come from one table.
         let has_one_table = match spec.capture() {
-            Some(capture) => matches!(&capture.tables[..], [table] if !table.contains('*')),
+            Some(capture) => capture.tables.len() == 1 && !capture.has_table_patterns(),
             None => !spec.topic.contains(','),
         };
         if !has_one_table {
