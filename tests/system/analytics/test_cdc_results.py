@@ -8,6 +8,7 @@ from deltalake import DeltaTable
 
 from system.analytics.captures import LARGE_TEXT, TYPES
 from system.analytics.lake import UNCHANGED, Delta, Iceberg, change
+from system.analytics.markers import CapturedTable
 from system.harness.waiting import wait_until
 
 pytestmark = pytest.mark.brokers("standalone")
@@ -22,50 +23,76 @@ def service(new_service, lakehouse):
     return service.start()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("encoding", ["json", "avro"])
-def test_rewrites_and_wider_types_reach_the_lake(database, lake, encoding):
-    database.sql(PLAIN.format("t") + "; ALTER TABLE t ADD price numeric(10,2) DEFAULT 1.5")
+def assert_equal_source(database, lake, tables, name="t"):
+    """Waits for the sinks of a source table, and compares their columns and rows with it."""
+    database.catch_up()
+    source = database.sql(f"SELECT to_json({name}) FROM {name} LIMIT 1")[0][0]
+    for table in lake.caught_up(tables):
+        assert {column for column in table.read().column_names if not column.startswith("_")} == set(source)
+        assert table.select(*source) == sorted(database.sql(f"TABLE {name}"))
+        assert lake.service.wait_until_caught_up("sinks", table.name)["status"]["warning"] is None
+
+
+@pytest.mark.parametrize("encoding", ["json", pytest.param("avro", marks=pytest.mark.slow)])
+def test_migrations_reach_the_lake_and_latest(database, lake, queries, encoding):
+    database.sql(PLAIN.format("t") + ", (2, 2); ALTER TABLE t ADD price numeric(10,2) DEFAULT 1.5")
     database.capture("public.t", "--encoding", encoding)
-    tables, total = lake.create(database.topic("t"), lake.mutable_formats(), mode="merge"), 1
-    for statement, records in [
-        ("VACUUM FULL t", 1),
-        ("VACUUM FULL t", 0),
-        ("ALTER TABLE t ADD a int DEFAULT 1", 1),
-        ("CLUSTER t USING t_pkey", 1),
-        ("ALTER TABLE t ALTER price TYPE numeric(12,2); UPDATE t SET price = 1234567890.12", 1),
-        ("ALTER TABLE t ALTER price TYPE numeric(14,2) USING price * 100, ALTER v TYPE bigint", 1),
-        ("ALTER TABLE t ALTER id TYPE bigint USING id + 5e12", 2),
+    tables = lake.create(database.topic("t"), lake.mutable_formats(), mode="merge")
+    row = "payload.after" if encoding == "json" else "after"
+    latest = f"SELECT {row}.amount, {row}.is_paid FROM latest('{database.topic('t')}') ORDER BY 1"
+
+    database.sql("ALTER TABLE t ADD is_paid boolean NOT NULL DEFAULT true, ADD at timestamp(3) DEFAULT '2020-01-02'")
+    database.sql("ALTER TABLE t RENAME v TO amount")
+    assert_equal_source(database, lake, tables)
+    assert queries.rows(latest) == [[1, True], [2, True]]
+
+    for statement in [
+        "ALTER TABLE t ALTER price TYPE numeric(12,2), ALTER at TYPE timestamp(6); UPDATE t SET price = 1234567890.12",
+        "ALTER TABLE t ALTER price TYPE numeric(14,3), ALTER amount TYPE bigint",
+        "SET timezone = 'UTC'; ALTER TABLE t ALTER at TYPE timestamptz",
+        "ALTER TABLE t ALTER id TYPE bigint USING id + 5e12, DROP at",
     ]:
         database.sql(statement)
-        assert len(database.messages("t")) == (total := total + records), statement
-        for table in lake.caught_up(tables):
-            assert table.select("id", "v", "price") == database.sql("SELECT id, v, price FROM t")
-    database.sql("ALTER TABLE t ALTER price TYPE numeric(16,1)")
-    database.wait_for_failure("has a new type")
+        assert_equal_source(database, lake, tables)
+    assert queries.rows(latest) == [[1, True], [2, True]]
+
+    # A new sink passes through all of these.
+    assert_equal_source(database, lake, lake.create(database.topic("t"), lake.mutable_formats(), mode="merge"))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("encoding", ["json", "avro"])
-def test_sink_names_a_dropped_column(service, database, lake, encoding):
-    def warnings():
-        database.command("status", "--wait")
-        return [service.wait_until_caught_up("sinks", it.name)["status"]["warning"] for it in tables]
+def test_one_sink_follows_a_whole_database(service, database, lake, cleanup):
+    def table(name):
+        found = Iceberg(lake)
+        found.name = database.name
+        found.load = lambda: lake.server.catalog().load_table(f"{database.name}.public_{name}")
+        return found
 
-    database.sql(PLAIN.format("t") + ', (2, 2); ALTER TABLE t ADD "Note" text, ADD _offset int')
-    database.capture("public.t", "--encoding", encoding)
-    tables = lake.create(database.topic("t"), lake.mutable_formats(), mode="merge", partition_by="day")
-    assert warnings() == [None, None]
-    database.sql("ALTER TABLE t DROP v; UPDATE t SET _offset = 1 WHERE id = 2")
-    assert all("no longer maintained: v." in it for it in warnings())
-    service.restart()
-    assert all("no longer maintained: v." in it for it in warnings())
-    assert all(it.select("id", "v") == [(1, 1), (2, None)] for it in tables)
-    database.command("snapshot", "--all")
-    database.command("status", "--wait")
-    assert all(it.select("id", "v") == [(1, None), (2, None)] for it in lake.caught_up(tables))
-    tables = lake.create(database.topic("t"), [Delta(lake)], mode="merge", exclude=["v"])
-    assert warnings() == [None] and "v" not in tables[0].read().column_names
+    def has_caught_up(job):
+        partitions = job["status"]["partitions"]
+        return len(partitions) == 3 and all(it["committed_offset"] == it["end_offset"] > 0 for it in partitions)
+
+    database.sql(PLAIN.format("t") + "; CREATE TABLE empty (id int PRIMARY KEY, at time)")
+    database.capture("public.*")
+    flags = ["--iceberg", lake.server.catalog_url, "--namespace", database.name, "--commit-interval", "100ms"]
+    database.cli.run("sinks", "create", database.name, "--capture", database.name, *flags, "--wait")
+    cleanup.callback(service.request, "DELETE", f"/v1/sinks/{database.name}")
+    assert table("empty").read().schema.field("at").type == pyarrow.time64("us")
+
+    database.sql(PLAIN.format("later") + "; ALTER TABLE t ALTER id TYPE text")
+    service.wait_for_job("sinks", database.name, has_caught_up)
+    for name in "t", "later":
+        assert_equal_source(database, lake, [table(name)], name)
+
+
+def test_sink_names_a_column_that_was_dropped_without_a_marker(service, broker, lake):
+    source = CapturedTable(broker, id="int", v="int")
+    source.write("r", (1, 1), (2, 2))
+    tables = lake.caught_up(lake.create(source.topic, lake.mutable_formats(), mode="merge"))
+    del source.columns["v"]
+    source.write("u", (2,))
+    for table in tables:
+        assert "no longer maintained: v." in service.wait_until_caught_up("sinks", table.name)["status"]["warning"]
+        assert table.select("id", "v") == [(1, 1), (2, None)]
 
 
 @pytest.mark.parametrize("encoding", ["json", pytest.param("avro", marks=pytest.mark.slow)])
@@ -150,40 +177,40 @@ def test_latest_rejects_a_truncate_among_partitions(broker, queries, views):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("encoding", ["json", "avro"])
-def test_merge_never_misreads_a_retyped_column(service, database, lake, encoding):
-    # The old value, the new one, and whether the column holds it.
-    cases = [
-        ("'John'::bytea", "'John'::text", False),
-        ("'abcd'::text", "'abcd'::bytea", False),
-        ("'{abcd}'::text[]", "'{abcd}'::bytea[]", False),
-        ("1::int", "'2020-01-02'::date", False),
-        ("'x'::text", "'12.50'::numeric(5,2)", True),
-        ("'x'::text", "'0.00000001'::numeric", True),
-        ("'x'::text", "'2020-01-02'::date", True),
-        ("now()::timestamp", "extract(epoch FROM now())::bigint", False),
-        ("'(1,2)'::point", "'x'::text", False),
-    ]
-    # With Avro, the registry rejects most of the later changes.
-    cases = {f"t{index}": (Delta(lake), *it) for index, it in enumerate(cases[:5] if encoding == "avro" else cases)}
-    database.sql(
-        ";".join(
-            f"CREATE TABLE {name} AS SELECT 1 AS id, {it[1]} AS v; ALTER TABLE {name} ADD PRIMARY KEY (id)"
-            for name, it in cases.items()
-        )
-    )
-    database.capture(",".join(f"public.{it}" for it in cases), "--encoding", encoding, "--auto-snapshot")
-    for name, (table, _, new, fits) in cases.items():
-        lake.caught_up(lake.create(database.topic(name), [table], mode="merge"))
-        database.sql(f"ALTER TABLE {name} ALTER v TYPE {new.split('::')[1]} USING {new}")
-        database.command("status", "--wait")
-        if fits:
-            assert lake.caught_up([table])[0].select("id", "v") == database.sql(f"SELECT id, v::text FROM {name}")
-        else:
-            service.wait_for_state("sinks", table.name, "failed", "its type has changed")
-    for name, hint in ("t0", "v=string"), ("t1", "v=binary"):
-        [table] = lake.caught_up(lake.create(database.topic(name), [Delta(lake)], mode="merge", types=[hint]))
-        assert table.select("id", "v") == database.sql(f"TABLE {name}")
+def test_reload_gives_a_retyped_column_its_new_type(database, lake):
+    database.sql(PLAIN.format("t"))
+    database.capture("public.t")
+    tables = lake.create(database.topic("t"), lake.mutable_formats(), mode="merge")
+    for value, new_type in [
+        ("'John'", "bytea"),
+        ("'abcd'", "text"),
+        ("'2020-01-02'", "date"),
+        ("'2020-01-02 03:04'", "timestamp"),
+        ("1700000000", "bigint"),
+        ("12.5", "numeric(5,2)"),
+        ("'{abcd}'", "text[]"),
+        ("'{abcd}'", "bytea[]"),
+    ]:
+        database.sql(f"ALTER TABLE t ALTER v TYPE {new_type} USING {value}::{new_type}")
+        assert_equal_source(database, lake, tables)
+
+
+@pytest.mark.parametrize(
+    ("old_type", "old", "new_type", "new", "says"),
+    [
+        ({"type": "bytes"}, "Sm9obg==", "text", "John", "its type has changed"),
+        ("text", "abcd", {"type": "bytes"}, "YWJjZA==", "its type has changed"),
+        ("timestamp", 5, "bigint", 1_700_000_000, "its type has changed"),
+        ("bigint", 5, {"type": "int64", "name": "io.debezium.time.MicroTime"}, 5, "v=long"),
+    ],
+)
+def test_merge_never_misreads_a_column_that_was_retyped_without_a_reload(lake, old_type, old, new_type, new, says):
+    source = CapturedTable(lake.broker, id="int", v=old_type)
+    source.write("r", (1, old))
+    [table] = lake.caught_up(lake.create(source.topic, [Delta(lake)], mode="merge"))
+    source.columns["v"] = new_type
+    source.write("u", (1, new))
+    lake.service.wait_for_state("sinks", table.name, "failed", says)
 
 
 @pytest.mark.slow

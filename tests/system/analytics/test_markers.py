@@ -193,12 +193,18 @@ def test_times_keep_their_types(broker, lake):
         lake.create(source.topic, [Iceberg(lake), Delta(lake)], mode="merge", types=["micros=long"])
     )
 
+    # The types also survive a reload.
+    source.mark("reload-start")
+    source.write("r", (2, *(value for _, value, _ in cases.values()), 5, 86_400_000_000))
+    source.mark("reload-end")
+    lake.caught_up([iceberg, delta])
+
     expected = [value for _, _, value in cases.values()]
     assert iceberg.select(*columns, "micros", "days", "_overflow") == [
         (*expected, 5, None, '{"/days":"24:00:00.000000"}')
     ]
     as_text = ["00:00:01.000000" if value == clock else value for value in expected]
     assert delta.select(*columns, "micros", "days") == [(*as_text, 5, "24:00:00.000000")]
-    assert duckdb.sql(f"SELECT c1, c9::time, c13::interval FROM '{delta.location}/*.parquet'").fetchall() == [
+    assert duckdb.sql(f"SELECT DISTINCT c1, c9::time, c13::interval FROM '{delta.location}/*.parquet'").fetchall() == [
         (moment, clock, -timedelta(hours=25, microseconds=1))
     ]

@@ -13,6 +13,7 @@
 //! let sinks: Arc<dyn JobType> = Arc::new(tailwater_lake::Sinks::new(Secrets::default()));
 //! ```
 
+mod column_plan;
 mod committer;
 mod compaction;
 mod delta;

@@ -12,15 +12,16 @@ use std::sync::Arc;
 
 use arrow::array::{Array as _, RecordBatch};
 use arrow::datatypes::{Schema, SchemaRef};
-use tailwater_analytics_api::{SchemaMode, SinkMode, SinkSpec};
+use tailwater_analytics_api::{ColumnChanges, SchemaMode, SinkMode, SinkSpec};
 use tailwater_jobs::{JobError, Rejection};
-use tailwater_source::{Offsets, Record, RecordChunk, RegistryClient};
+use tailwater_source::{Offsets, Record, RecordChunk, RegistryClient, is_marker};
 use tailwater_table::{
     AppendError, BatchBuilder, KEY, OVERFLOW, RuleError, SinkRules, TOMBSTONE, TableSchema,
     TopicTypes,
 };
 
-use crate::error::{OrFatal, Result};
+use crate::column_plan::{ColumnPlan, plan_columns};
+use crate::error::{OrFatal, Result, conflict};
 use crate::files::PartitionedBatch;
 use crate::partitioning::{Partition, PartitionField, PartitionValue, parse_fields};
 
@@ -131,6 +132,40 @@ impl RowDecoder {
         self.table = Some(Table { schema, builder });
         self.sample = Vec::new();
         Ok(())
+    }
+
+    /// Lets the following records choose the columns, as for a new table.
+    pub(crate) fn forget_schema(&mut self) {
+        self.table = None;
+        self.sample = Vec::new();
+    }
+
+    /// Returns the schema of a new table for a marker's `template`. The records that are
+    /// `following` it help with the types that JSON without a schema leaves open.
+    pub(crate) fn template_schema(
+        &self,
+        template: Record,
+        following: &[Record],
+    ) -> Result<Option<SchemaRef>> {
+        let rows = following.iter().take_while(|record| !is_marker(record));
+        let mut records = vec![template];
+        records.extend(rows.take(LOOKAHEAD_RECORDS).cloned());
+
+        // If the names do not suit a table, the first row is rejected for that.
+        match self.first_schema(&records)? {
+            Outcome::Needs(schema) => Ok(Some(schema)),
+            Outcome::Appended | Outcome::Rejected(_) => Ok(None),
+        }
+    }
+
+    /// Returns the columns that the table must get for a marker. There must be a table.
+    pub(crate) fn plan_columns(
+        &self,
+        changes: &ColumnChanges,
+        template: &Record,
+    ) -> Result<ColumnPlan> {
+        let table = self.table.as_ref().ok_or_else(conflict)?;
+        plan_columns(&table.schema, changes, template, &self.options)
     }
 
     /// Decodes at most one batch, from the record at `start`.
@@ -337,7 +372,7 @@ impl RowDecoder {
 
 /// The reason why a table cannot have the names of some columns.
 #[derive(Debug, thiserror::Error)]
-enum NameError {
+pub(crate) enum NameError {
     #[error("the name {0} is taken by the table's partition field")]
     TakenByPartitionField(String),
     #[error("{}", .0.message())]
@@ -389,7 +424,7 @@ impl RowOptions {
 
     /// Rejects names that readers cannot tell apart, such as a column `a.b` beside a struct `a`
     /// with a field `b`.
-    fn check_names(&self, schema: &TableSchema) -> Result<SchemaRef, NameError> {
+    pub(crate) fn check_names(&self, schema: &TableSchema) -> Result<SchemaRef, NameError> {
         let columns: &Schema = schema.arrow();
         let derived = self.partitioning.iter().filter(|by| by.is_derived());
         for name in derived.map(PartitionField::name) {

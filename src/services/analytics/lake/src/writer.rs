@@ -6,6 +6,9 @@
 //! [`Merger`] until the commit, and keeps the latest row of each key. Between commits, a
 //! [`Compactor`] may combine files in the background.
 //!
+//! A capture's topic also has *markers*, which concern its table as a whole. A merging sink applies
+//! them between the records, and an appending sink skips them.
+//!
 //! The table stores its offsets under the topic's *history*, an ID that changes when the topic
 //! fails over to another cluster. The offsets of earlier histories are *sealed*, so that the other
 //! cluster's sink can no longer commit (see `failover`).
@@ -15,10 +18,12 @@ use std::time::Duration;
 
 use arrow::datatypes::SchemaRef;
 use async_trait::async_trait;
-use tailwater_analytics_api::{SinkMode, SinkSpec};
-use tailwater_jobs::{CommitReport, JobContext, JobWriter, Warnings, WriteReport};
+use tailwater_analytics_api::{ColumnChanges, Marker, SinkMode, SinkSpec};
+use tailwater_jobs::{CommitReport, JobContext, JobWriter, Rejection, Warnings, WriteReport};
 use tailwater_service::lock;
-use tailwater_source::{Fingerprints, Offsets, Record, RecordChunk, is_marker};
+use tailwater_source::{
+    Fingerprints, Offsets, Record, RecordChunk, is_marker, marker_of, template_of,
+};
 
 use crate::committer::{Committer, FileChanges, Operation, Rollback};
 use crate::compaction::Compactor;
@@ -33,6 +38,9 @@ use crate::workspace::Workspace;
 /// can acknowledge a commit and then overwrite it with a simultaneous one, and the first check may
 /// come too soon to see that.
 const VERIFICATIONS: u8 = 2;
+
+const UNORDERED_MARKER: &str = "a capture's marker has no order among the records of other \
+                                partitions; use a topic with one partition";
 
 /// The writer of one sink.
 pub(crate) struct SinkWriter {
@@ -150,6 +158,74 @@ impl SinkWriter {
             lock(merger).change_schema(&old, &schema);
         }
         self.output.committer.set_schema(schema).await?;
+        self.use_table_schema()
+    }
+
+    /// Applies the marker at `index`, if the sink merges. The report is for that record alone.
+    async fn write_marker(
+        &mut self,
+        chunk: &Arc<RecordChunk>,
+        index: usize,
+    ) -> Result<WriteReport> {
+        let mut report = WriteReport::default();
+        let Some(merger) = self.merger.clone() else {
+            return Ok(report);
+        };
+        let mut reject = |reason| report.rejections.push(Rejection { index: 0, reason });
+
+        let record = &chunk.records[index];
+        match marker_of(record) {
+            Err(error) => reject(error.to_string()),
+            Ok(None) => unreachable!("the record is a marker"),
+            Ok(Some(_)) if lock(&merger).partitions > 1 => reject(UNORDERED_MARKER.to_owned()),
+            Ok(Some(Marker::ReloadStart)) => {
+                Box::pin(merge::start_reload(&merger, &mut self.output)).await?;
+                lock(&self.decoder).forget_schema();
+            }
+            Ok(Some(Marker::ReloadEnd)) => merge::finish_reload(&mut self.output),
+            Ok(Some(Marker::Columns(changes))) => match template_of(record) {
+                None => reject("the marker has no template".to_owned()),
+                Some(template) if self.output.committer.schema().is_none() => {
+                    self.create_table(template, Arc::clone(chunk), index)
+                        .await?;
+                }
+                Some(template) => self.change_columns(&merger, changes, template).await?,
+            },
+        }
+        Ok(report)
+    }
+
+    /// Creates the table for the `template` of the marker at `index`.
+    async fn create_table(
+        &mut self,
+        template: Record,
+        chunk: Arc<RecordChunk>,
+        index: usize,
+    ) -> Result<()> {
+        let schema = with_locked(&self.decoder, move |decoder| {
+            decoder.template_schema(template, &chunk.records[index + 1..])
+        });
+        match schema.await? {
+            Some(schema) => self.set_schema(schema).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Gives the table and its rows the source's new columns.
+    async fn change_columns(
+        &mut self,
+        merger: &Arc<Mutex<Merger>>,
+        changes: ColumnChanges,
+        template: Record,
+    ) -> Result<()> {
+        let planning = with_locked(&self.decoder, move |decoder| {
+            let plan = decoder.plan_columns(&changes, &template)?;
+            decoder.warning = plan.warning.or(decoder.warning.take());
+            Ok(plan.columns)
+        });
+        if let Some(columns) = planning.await? {
+            Box::pin(merge::change_columns(merger, &mut self.output, columns)).await?;
+        }
         self.use_table_schema()
     }
 
@@ -325,7 +401,7 @@ impl JobWriter for SinkWriter {
         let mut start = 0;
         for part in parts {
             let written = if is_marker(&part[0]) {
-                WriteReport::default()
+                self.write_marker(&chunk, start).await?
             } else {
                 let records = part.to_vec();
                 self.write_records(Arc::new(RecordChunk { records, ..*chunk }))

@@ -289,7 +289,7 @@ impl<'a> SchemaExtension<'a> {
     fn zoneless_type(&self, value: &ValueType, path: &str) -> Option<DataType> {
         let rules = self.sink.filter(|rules| !rules.hints.contains_key(path))?;
         match (self.types.zoneless.get(path)?, value) {
-            (ZonelessType::Timestamp, ValueType::Timestamp) if rules.has_time_type => {
+            (ZonelessType::Timestamp, ValueType::Timestamp) => {
                 Some(DataType::Timestamp(TimeUnit::Microsecond, None))
             }
             (ZonelessType::Time, ValueType::String) if rules.has_time_type => {
