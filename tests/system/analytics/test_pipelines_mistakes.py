@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from confluent_kafka.admin import NewPartitions
 
+from system.analytics.captures import marker
 from system.analytics.connectors import Connector
 from system.analytics.lake import change
 from system.analytics.mysql import MySql, MySqlDatabase
@@ -117,22 +118,22 @@ def test_added_column_repeats_rows_only_for_an_output_that_replaces_them(
         pipelines, name := pipelines.create(**copying | {"output": postgres_output(database, "copy", mode=mode)}), 1
     )
     database.sql("ALTER TABLE copy ADD n int; ALTER TABLE t ADD n int DEFAULT 7")
-    cli.run("pipelines", "status", name, "--wait", says="" if value else "pipelines snapshot")
+    assert ("pipelines snapshot" in cli.text("pipelines", "status", name, "--wait")) == (value is None)
     assert database.sql("SELECT id, n FROM copy") == [(1, value)]
 
 
-@pytest.mark.parametrize("steps, count", [([], 2), ([{"jq": "del(.key) | .value |= .payload.after"}], 1)])
-def test_added_column_repeats_rows_in_a_topic_only_without_steps(
-    broker, cli, pipelines, database, copying, steps, count
-):
+@pytest.mark.parametrize("steps", [[], [{"jq": "del(.key) | .value |= .payload.after"}]])
+def test_added_column_is_announced_in_a_topic_only_without_steps(broker, cli, pipelines, database, copying, steps):
     written(
         pipelines,
         name := pipelines.create(source=copying["source"], steps=steps, output={"topic": (topic := broker.topic())}),
         1,
     )
     database.sql("ALTER TABLE t ADD n int DEFAULT 7")
-    cli.run("pipelines", "status", name, "--wait", says="may differ" if steps else "")
-    assert len(broker.consume(topic)) == count
+    assert ("pipelines snapshot" in cli.text("pipelines", "status", name, "--wait")) == bool(steps)
+    messages = broker.consume(topic)
+    assert len([message for message in messages if message.value()]) == 1
+    assert marker(messages[-1]) == (None if steps else {"type": "columns", "filled": ["n"]})
 
 
 def test_apply_knows_that_an_unreachable_database_has_changed_nothing(cli, tmp_path):
