@@ -161,21 +161,6 @@ impl CdcSpec {
         self.topic_prefix.as_deref().unwrap_or(job)
     }
 
-    /// Returns the topic of a table in a job without a prefix or routes.
-    #[must_use]
-    pub fn topic(job: &str, table: &str) -> String {
-        format!("{job}.{table}").replace(
-            |character: char| !character.is_ascii_alphanumeric() && !".-".contains(character),
-            "_",
-        )
-    }
-
-    /// Returns the default name of a job's publication.
-    #[must_use]
-    pub fn publication(job: &str) -> String {
-        format!("tailwater_{job}")
-    }
-
     /// Returns the name of a job's publication.
     #[must_use]
     pub fn publication_name(&self, job: &str) -> String {

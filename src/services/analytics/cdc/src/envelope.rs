@@ -194,46 +194,12 @@ pub(crate) struct TableEncoder {
 }
 
 impl TableEncoder {
-    pub(crate) fn new(
-        topic: &str,
-        columns: Vec<(String, Schema)>,
-        key_columns: Vec<usize>,
-        format: &Format,
-    ) -> Result<Self> {
-        let route = TableRoute {
-            topic: topic.to_owned(),
-            schema_prefix: topic.to_owned(),
-            key_fields: Vec::new(),
-        };
-        let cdc = serde_json::from_str(r#"{"tables": []}"#).expect("these settings are valid");
-        Self::build(
-            route,
-            RowFormat::unchanged(columns, key_columns),
-            &cdc,
-            format,
-        )
-    }
-
-    pub(crate) fn records<'a>(
-        &self,
-        change: Change<Row<'a>>,
-        source: &Datum<'a>,
-        only_removals: bool,
-    ) -> Vec<Record> {
-        let is_removal = matches!(change, Change::Delete(_) | Change::Truncate);
-        let mut records = self.encode(change, source).unwrap_or_default();
-        if only_removals && !is_removal {
-            records.pop();
-        }
-        records
-    }
-
     /// Builds the schemas of a table's records, and registers them if they are Avro.
     ///
     /// # Errors
     /// [`JobError::Fatal`] if the table's records can have no such schemas, and another error if
     /// the registry is unavailable.
-    pub(crate) fn build(
+    pub(crate) fn new(
         route: TableRoute,
         rows: RowFormat,
         cdc: &CdcSpec,
@@ -421,7 +387,7 @@ mod tests {
         let settings = ColumnSettings::new(&cdc, &Secrets::default()).unwrap();
         let rows = RowFormat::new(&settings, "s.t", columns, vec![0]).unwrap();
         let route = TableRules::new("job", &cdc).unwrap().route("s.t");
-        let encoder = TableEncoder::build(route, rows, &cdc, &format).unwrap();
+        let encoder = TableEncoder::new(route, rows, &cdc, &format).unwrap();
 
         let parse = |bytes: &Option<Bytes>| -> Value {
             serde_json::from_slice(bytes.as_deref().unwrap_or(b"null")).unwrap()

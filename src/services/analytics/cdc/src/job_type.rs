@@ -64,6 +64,22 @@ fn refreshed(cdc: &CdcSpec, secrets: &Secrets, mut status: SourceStatus) -> Resu
     Ok(status)
 }
 
+/// Rejects a rule that would hide nothing, because it names a column of no captured table.
+fn check_column_names(cdc: &CdcSpec, tables: &TableRules) -> Result<()> {
+    let masked = cdc.mask_columns.iter().map(|rule| &rule.columns);
+    for entry in cdc.exclude_columns.iter().chain(masked) {
+        // Any part of a name can have dots of its own.
+        let mut table_ends = entry.match_indices('.').skip(1);
+        if !is_pattern(entry) && !table_ends.any(|(end, _)| tables.selects(&entry[..end])) {
+            return Err(JobError::Invalid(format!(
+                "column {entry} belongs to no captured table: name it as SCHEMA.TABLE.COLUMN, or \
+                 remove its rule"
+            )));
+        }
+    }
+    Ok(())
+}
+
 fn is_slot_name(name: &str) -> bool {
     let is_legal = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
     (1..=63).contains(&name.len()) && name.bytes().all(is_legal)
@@ -98,7 +114,7 @@ impl Captures {
     fn check(&self, spec: &JobSpec) -> Result<()> {
         let cdc = settings(spec);
         let invalid = |error: RuleError| JobError::Invalid(error.to_string());
-        TableRules::new(&spec.name, cdc).map_err(invalid)?;
+        check_column_names(cdc, &TableRules::new(&spec.name, cdc).map_err(invalid)?)?;
         ColumnSettings::new(cdc, &self.secrets).map_err(JobError::into_rejection)?;
 
         let has_schema = |table: &String| table.contains('.') || is_pattern(table);

@@ -12,7 +12,7 @@ use tailwater_client::{Header, Record};
 use tailwater_jobs::{JobError, Outputs, ProcessorContext, TopicClaim};
 
 use crate::envelope::{Change, Format, Row, TableEncoder};
-use crate::format::{ColumnSettings, RowFormat};
+use crate::format::{ColumnSettings, FormatError, RowFormat};
 use crate::job_type::settings;
 use crate::schema::{Datum, Schema};
 use crate::table_state::{Effect, Key, Pause, Phase, Policy, Remedy, TableState, UnloggedChange};
@@ -45,6 +45,8 @@ pub(crate) struct TopicWriter {
     columns: ColumnSettings,
     /// The tables of each topic. Only routes can give a topic several.
     tables_by_topic: BTreeMap<String, BTreeSet<String>>,
+    /// The columns of the tables that have a hidden one.
+    hiding_tables: BTreeMap<String, Vec<String>>,
     /// The tables whose keys must not appear in messages.
     hidden_keys: BTreeSet<String>,
     /// The number of changes that have been skipped since the last report.
@@ -72,6 +74,7 @@ impl TopicWriter {
                 .map_err(|error| JobError::Invalid(error.to_string()))?,
             columns: ColumnSettings::new(cdc, &context.setup.secrets)?,
             tables_by_topic: BTreeMap::new(),
+            hiding_tables: BTreeMap::new(),
             hidden_keys: BTreeSet::new(),
             spec,
             skipped: 0,
@@ -105,6 +108,7 @@ impl TopicWriter {
     /// table is paused if that fails.
     pub(crate) fn add_table(&mut self, name: &str, outputs: &mut Outputs) -> TableState {
         let mut table = TableState::new(name.to_owned(), self.tables.topic(name));
+        table.columns.may_be_copy = !self.hiding_tables.is_empty();
         self.reopen_table(&mut table, outputs);
 
         // The topic may have the rows of a table that had this name before.
@@ -169,6 +173,7 @@ impl TopicWriter {
     /// Adds the topic of a stored table to `outputs`, and acts on the snapshot requests and the
     /// changes of settings since then. Each worker must call it for each table.
     pub(crate) fn reopen_table(&mut self, table: &mut TableState, outputs: &mut Outputs) {
+        self.remember_columns(table);
         let lacked_topic = table.lacks_topic;
         if !self.open_topic(table, outputs) {
             return;
@@ -248,23 +253,42 @@ impl TopicWriter {
             self.hidden_keys.insert(table.name.clone());
         }
 
-        let names = columns.iter().map(|(name, _)| name.clone()).collect();
-        let rows = table
-            .columns
-            .observe(&self.columns, &table.name, names)
-            .and_then(|()| table.columns.check())
+        let rows = self
+            .observe_columns(table, &columns)
             .and_then(|()| RowFormat::new(&self.columns, &table.name, columns, key))
             .map_err(|error| JobError::Fatal(error.to_string()));
 
         let route = self.tables.route(&table.name);
         let cdc = settings(&self.spec);
-        match rows.and_then(|rows| TableEncoder::build(route, rows, cdc, &self.format)) {
+        match rows.and_then(|rows| TableEncoder::new(route, rows, cdc, &self.format)) {
             Ok(encoder) => Ok(Some(encoder)),
             Err(JobError::Fatal(reason)) => {
                 self.pause(table, reason, Remedy::SettingsChanged);
                 Ok(None)
             }
             Err(error) => Err(error),
+        }
+    }
+
+    /// Notes a table's current columns, and checks that none has escaped from its rule.
+    fn observe_columns(
+        &mut self,
+        table: &mut TableState,
+        columns: &[(String, Schema)],
+    ) -> Result<(), FormatError> {
+        let names = columns.iter().map(|(name, _)| name.clone()).collect();
+        let history = &mut table.columns;
+        history.observe(&self.columns, &table.name, names)?;
+        history.note_copy(&self.columns, &table.name, &self.hiding_tables);
+
+        self.remember_columns(table);
+        table.columns.check()
+    }
+
+    /// Keeps the columns of a table that hides any, to recognize a later copy of it.
+    fn remember_columns(&mut self, table: &TableState) {
+        if let Some(names) = table.columns.names_if_hiding(&self.columns, &table.name) {
+            self.hiding_tables.insert(table.name.clone(), names);
         }
     }
 
@@ -541,7 +565,12 @@ impl TopicWriter {
                  (such as --on-error skip), or with {}",
                 command()
             ),
-            Remedy::SettingsChanged => format!("to resume it, run {}", command()),
+            Remedy::SettingsChanged => {
+                format!(
+                    "it resumes when the job's settings change, or with {}",
+                    command()
+                )
+            }
         };
         Some(format!("{name} is paused: {reason}; {remedy}"))
     }

@@ -67,7 +67,7 @@ pub fn open(context: &ProcessorContext) -> Result<Box<dyn Processor>> {
                     cdc.auto_snapshot.get_or_insert(true);
                 }
             }
-            let changes = Outputs::detached(capture.written_topics());
+            let changes = Outputs::detached(Vec::new());
             Reader::Capture(
                 tailwater_cdc::open(&context.with_spec(capture)).map_err(reword_error)?,
                 changes,

@@ -120,15 +120,6 @@ pub(crate) struct RowFormat {
 }
 
 impl RowFormat {
-    /// Returns the format that changes nothing.
-    pub(crate) fn unchanged(fields: Vec<(String, Schema)>, key: Vec<usize>) -> Self {
-        Self {
-            fields,
-            key,
-            steps: Vec::new(),
-        }
-    }
-
     /// Plans the conversion of a table whose own key is at the indexes `table_key` of `columns`.
     pub(crate) fn new(
         settings: &ColumnSettings,
@@ -142,7 +133,11 @@ impl RowFormat {
             key = table_key;
         }
 
-        let mut format = Self::unchanged(Vec::new(), key.clone());
+        let mut format = Self {
+            fields: Vec::new(),
+            key: key.clone(),
+            steps: Vec::new(),
+        };
         for (index, (name, mut schema)) in columns.into_iter().enumerate() {
             let step = plan_step(settings, table, &name, &mut schema);
             if let Some(position) = key.iter().position(|key_index| *key_index == index) {

@@ -2,13 +2,22 @@
 //!
 //! Rules match names. If the masked column `email` is renamed to `address`, no rule matches it, and
 //! its values would reach the topic. The table pauses instead. A log does not show every rename, so
-//! any plain column that appears while a hidden one disappears is a *suspect* too.
+//! any plain column that appears while a hidden one disappears is a *suspect* too. So is one in a
+//! new table that has all the columns of a known one, since that table may have been renamed or
+//! copied.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
 use super::{ColumnSettings, FormatError};
+
+/// The hidden column whose values a suspect may have.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+struct Original {
+    table: String,
+    column: String,
+}
 
 /// What is stored about the columns of a table.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -17,11 +26,18 @@ pub(crate) struct ColumnHistory {
     names: Vec<String>,
     /// The hash of what the settings do to these columns.
     fingerprint: u64,
-    /// The hidden column that each suspect may have been, by the suspect's name.
+    /// The suspects, by their names.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    suspects: BTreeMap<String, String>,
+    suspects: BTreeMap<String, Original>,
     /// The number of snapshots that have been requested with the table's name.
     named_requests: u64,
+    /// Whether the table appeared after others, and has not been compared with them yet.
+    pub(crate) may_be_copy: bool,
+}
+
+/// Returns whether a rule hides `original`, and none hides `column` of `table`.
+fn is_exposed(settings: &ColumnSettings, original: &Original, table: &str, column: &str) -> bool {
+    settings.is_hidden(&original.table, &original.column) && !settings.is_hidden(table, column)
 }
 
 impl ColumnHistory {
@@ -64,17 +80,57 @@ impl ColumnHistory {
         old: &str,
         new: &str,
     ) {
-        let original = self.suspects.get(old).map_or(old, String::as_str);
-        if settings.is_hidden(table, original) && !settings.is_hidden(table, new) {
-            self.suspects.insert(new.to_owned(), original.to_owned());
+        let original = self.suspects.get(old).cloned().unwrap_or_else(|| Original {
+            table: table.to_owned(),
+            column: old.to_owned(),
+        });
+        if is_exposed(settings, &original, table, new) {
+            self.suspects.insert(new.to_owned(), original);
         }
+    }
+
+    /// Compares a new table with the `known` ones, which are given with their columns.
+    pub(crate) fn note_copy(
+        &mut self,
+        settings: &ColumnSettings,
+        table: &str,
+        known: &BTreeMap<String, Vec<String>>,
+    ) {
+        if !std::mem::take(&mut self.may_be_copy) {
+            return;
+        }
+        for (known_table, columns) in known {
+            if !columns.iter().all(|column| self.names.contains(column)) {
+                continue;
+            }
+            for column in columns {
+                let original = Original {
+                    table: known_table.clone(),
+                    column: column.clone(),
+                };
+                if is_exposed(settings, &original, table, column) {
+                    self.suspects.insert(column.clone(), original);
+                }
+            }
+        }
+    }
+
+    /// Returns the names of the columns if any of them is hidden.
+    pub(crate) fn names_if_hiding(
+        &self,
+        settings: &ColumnSettings,
+        table: &str,
+    ) -> Option<Vec<String>> {
+        let mut names = self.names.iter();
+        let is_hiding = names.any(|name| settings.is_hidden(table, name));
+        is_hiding.then(|| self.names.clone())
     }
 
     /// Fails while the table has a suspect, whose values must not be written.
     pub(crate) fn check(&self) -> Result<(), FormatError> {
         match self.suspects.first_key_value() {
-            Some((new, old)) => Err(FormatError::Renamed {
-                old: old.clone(),
+            Some((new, Original { table, column })) => Err(FormatError::Renamed {
+                old: format!("{table}.{column}"),
                 new: new.clone(),
             }),
             None => Ok(()),
@@ -96,7 +152,7 @@ impl ColumnHistory {
             self.suspects.clear();
         }
         self.suspects
-            .retain(|new, old| settings.is_hidden(table, old) && !settings.is_hidden(table, new));
+            .retain(|column, original| is_exposed(settings, original, table, column));
 
         let fingerprint = settings.fingerprint(table, &self.names);
         let previous = std::mem::replace(&mut self.fingerprint, fingerprint);
@@ -139,13 +195,27 @@ mod tests {
 
         assert!(!history.adopt(&settings, "s.t", 0));
         let expected = FormatError::Renamed {
-            old: "email".to_owned(),
+            old: "s.t.email".to_owned(),
             new: "address".to_owned(),
         };
         assert_eq!(history.check(), Err(expected));
 
         assert!(history.adopt(&excluding(&["s.t.email", "*.address"]), "s.t", 0));
         assert_eq!(history.check(), Ok(()));
+    }
+
+    #[test]
+    fn new_table_with_all_columns_of_a_known_one_may_be_its_copy() {
+        let settings = excluding(&["s.users.email"]);
+        let columns = vec!["id".to_owned(), "email".to_owned()];
+        let known = BTreeMap::from([("s.users".to_owned(), columns)]);
+
+        for (columns, is_suspect) in [("id email age", true), ("vendor email", false)] {
+            let mut history = history(&settings, &[columns]);
+            history.may_be_copy = true;
+            history.note_copy(&settings, "s.t", &known);
+            assert_eq!(history.check().is_err(), is_suspect, "{columns}");
+        }
     }
 
     #[test]

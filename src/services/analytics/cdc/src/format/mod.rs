@@ -29,8 +29,8 @@ pub(crate) enum FormatError {
     #[error("the settings name its column {0}, which does not exist")]
     UnknownColumn(String),
     #[error(
-        "column {new} may be the renamed column {old}, which is excluded or masked. Add a rule \
-         for {new}, or if it needs none, request a snapshot of this table by its name"
+        "column {new} may have the values of {old}, which is excluded or masked. Add a rule \
+         for {new}, because a snapshot that names this table would capture it as it is"
     )]
     Renamed { old: String, new: String },
     #[error("the envelope has no field {0} that could be added to its records")]

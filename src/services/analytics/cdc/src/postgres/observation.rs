@@ -322,7 +322,7 @@ fn find_problem(info: &TableInfo, had_key: bool, session: &Session) -> Option<St
     } else if !info.has_full_identity && has_other_key(info, session) {
         Some(format!(
             "the log lacks the old values of its --key-columns until you run ALTER TABLE {} \
-             REPLICA IDENTITY FULL;",
+             REPLICA IDENTITY FULL",
             info.quoted
         ))
     } else {

@@ -41,7 +41,7 @@ pub(super) const CAPTURE: &[Property] = &[
     optional("key.converter.schemas.enable", "", Boolean, "The same as value.converter.schemas.enable."),
     optional("value.converter.schemas.enable", "", Boolean, "Whether JSON includes the schema.").or("true"),
     optional("transforms", "", List, "The aliases of transforms of the types ExtractNewRecordState, RegexRouter and ByLogicalTableRouter."),
-    optional("snapshot.mode", "", OneOf(&["initial", "no_data", "never", "schema_only", "when_needed"]), "Whether the tables start with a snapshot. Without one, their topics may have earlier records.").or("initial"),
+    optional("snapshot.mode", "", OneOf(&["initial", "no_data", "never", "schema_only"]), "Whether the tables start with a snapshot. Without one, their topics may have earlier records.").or("initial"),
     optional("auto.snapshot", "cdc.auto_snapshot", Boolean, "Whether to read a table again when DDL changes its rows. By default, unless a marker can describe the change."),
     optional("markers", "cdc.markers", Boolean, "Whether to write the records without key and value that let lake sinks follow reloads and migrations.").or("false"),
     optional(SKIPPED_OPERATIONS, "", List, "The changes to leave out: c, u, d and t, or none.").or("none"),

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use serde::{Deserialize, Serialize};
-use tailwater_analytics_api::{ErrorPolicy, JobOutput, JobStatus};
+use tailwater_analytics_api::{ErrorPolicy, JobKind, JobOutput, JobStatus};
 use tailwater_client::now_ms;
 use tailwater_client::{
     Codec, Compression, Config, Record, TransactionConfig, TransactionalProducer,
@@ -173,7 +173,11 @@ async fn refresh_outputs(
     inputs: &mut Inputs,
     outputs: &mut Outputs,
 ) -> Result<(), JobError> {
-    let mut names = setup.spec.written_topics();
+    // A capture adds its topics while it runs, so that a missing one concerns only its table.
+    let mut names = Vec::new();
+    if setup.spec.kind() != JobKind::Cdc {
+        names = setup.spec.written_topics();
+    }
     names.extend(setup.spec.buffer_topic(setup.id));
     Box::pin(outputs.refresh(&mut inputs.client, &names)).await?;
 
@@ -211,6 +215,10 @@ impl<'a> Driver<'a> {
         let mut inputs = Inputs::connect(&context.kafka).await?;
         let mut outputs = Outputs::new(context);
         refresh_outputs(setup, &mut inputs, &mut outputs).await?;
+        if setup.spec.kind() == JobKind::Cdc {
+            let named = setup.spec.written_topics();
+            Box::pin(outputs.expect_topics(&mut inputs.client, named)).await?;
+        }
 
         // Fence earlier workers before reading the state topic, so that they cannot change it
         // afterwards.

@@ -237,6 +237,22 @@ impl Outputs {
         }
     }
 
+    /// Requests the limits of topics that the processor is going to add, if they exist, so that the
+    /// size of the batches can suit them.
+    pub(super) async fn expect_topics(
+        &mut self,
+        client: &mut Client<Tokio>,
+        names: Vec<String>,
+    ) -> Result<(), JobError> {
+        let names = Vec::from_iter(names.into_iter().map(Arc::from));
+        for (name, found) in OutputTopic::load_all(client, &names).await? {
+            if let Ok(Some(topic)) = found {
+                self.topics.insert(name, topic);
+            }
+        }
+        Ok(())
+    }
+
     /// Requests the topics that earlier workers have added.
     pub(super) async fn load_added(&mut self, client: &mut Client<Tokio>) -> Result<(), JobError> {
         if let Some(added) = &self.added {
@@ -294,9 +310,6 @@ impl Outputs {
         names: &[String],
     ) -> Result<(), JobError> {
         for name in names.iter().map(String::as_str).chain([&*self.state_topic]) {
-            if self.claim(name).is_some() {
-                continue;
-            }
             let missing = || {
                 JobError::NotFound(format!(
                     "topic {name} does not exist; if it was a view or its name starts with \
