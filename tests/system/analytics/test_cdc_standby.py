@@ -41,7 +41,7 @@ class ReplicatedDatabase(Database):
     def synchronize_slot(self):
         def is_synchronized():
             # The primary's slot must first advance past what the standby has already cleaned up.
-            self.sql("SELECT pg_current_xact_id(), pg_log_standby_snapshot()", role="postgres")
+            self.sql("SELECT pg_log_standby_snapshot()", role="postgres")
             connection.execute("SELECT pg_sync_replication_slots()")
             return connection.execute("SELECT FROM pg_replication_slots WHERE synced AND NOT temporary").rowcount
 
@@ -82,7 +82,8 @@ def test_stops_if_the_standby_lacks_a_captured_change(service, cli, cleanup):
     database.server.stop("fast")
     database.server = database.standby
 
-    database.follow_advice("lacks transactions that were already captured")
+    database.wait_for_failure("lacks transactions that were already captured")
+    database.command("snapshot", "--all")
     assert database.operations("t") == "~c[~]"
 
 
