@@ -10,6 +10,7 @@ from system.analytics.captures import LARGE_TEXT, TYPES
 from system.analytics.lake import UNCHANGED, Delta, Iceberg, change
 from system.analytics.markers import CapturedTable
 from system.harness.waiting import wait_until
+from system.harness.web import request
 
 pytestmark = pytest.mark.brokers("standalone")
 
@@ -46,6 +47,8 @@ def test_migrations_reach_the_lake_and_latest(database, lake, queries, encoding)
     assert_equal_source(database, lake, tables)
     assert queries.rows(latest) == [[1, True], [2, True]]
 
+    # By default the registry rejects some of these changes, which would pause the table.
+    request("PUT", f"{lake.service.registry}/config/{database.topic('t')}-value", {"compatibility": "NONE"}).ok()
     for statement in [
         "ALTER TABLE t ALTER price TYPE numeric(12,2), ALTER at TYPE timestamp(6); UPDATE t SET price = 1234567890.12",
         "ALTER TABLE t ALTER price TYPE numeric(14,3), ALTER amount TYPE bigint",
