@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pymysql
 
-from system.analytics.captures import PASSWORD, Database
+from system.analytics.captures import PASSWORD, Database, change_columns, marker, payload
 from system.harness import installation
 from system.harness.ports import free_port
 from system.harness.waiting import wait_until
@@ -199,24 +199,21 @@ class MySqlDatabase(Database):
         """Returns the type of each marker and the operation of each change, with the row and the message."""
         events = []
         for message in self.messages(table) if waits else self.service.broker.consume(self.topic(table)):
-            headers = dict(message.headers() or [])
-            if marker := headers.get("__tailwater.marker"):
-                template = headers.get("__tailwater.template")
-                events.append((json.loads(marker)["type"], template and row_of(json.loads(template)), message))
+            if content := marker(message):
+                template = dict(message.headers()).get("__tailwater.template")
+                events.append((content["type"], template and row_of(template), message))
             elif message.value():
-                value = json.loads(message.value())
-                events.append((value.get("payload", value)["op"], row_of(value), message))
+                events.append((payload(message.value())["op"], row_of(message.value()), message))
         return events
 
     def replayed(self, table, waits=True):
-        """Returns the rows that a reader of the table's topic ends with, in any order."""
+        """Returns the rows that a reader ends with who tells keys apart by their bytes, and counts rows without one."""
         keyed, keyless = {}, Counter()
         for kind, row, message in self.events(table, waits):
             if kind in ("reload-start", "t"):
                 keyed, keyless = {}, Counter()
             elif kind == "columns":
-                marker = json.loads(dict(message.headers())["__tailwater.marker"])
-                keyed = {key: migrated(old, marker, row) for key, old in keyed.items()}
+                keyed = {key: change_columns(old, marker(message), row) for key, old in keyed.items()}
             elif message.key() and kind == "d":
                 keyed.pop(message.key(), None)
             elif message.key():
@@ -228,18 +225,6 @@ class MySqlDatabase(Database):
     def check_equals_topic(self, table, columns):
         rows = Counter(tuple(row[column] for column in columns) for row in self.replayed(table))
         assert rows == Counter(self.sql(f"SELECT {', '.join(columns)} FROM {table}"))
-
-    def wait_for_pause(self, says):
-        def is_paused(status):
-            warnings = (status["source"] or {}).get("warnings", [])
-            return any("is paused" in warning and says in warning for warning in warnings)
-
-        self.wait(is_paused)
-
-    def wait_until_none_is_paused(self):
-        self.command("status", "--wait")
-        self.wait(lambda status: not status["source"]["paused_tables"])
-        self.command("status", "--wait")
 
     @contextlib.contextmanager
     def writers(self, count, transaction):
@@ -279,10 +264,11 @@ def numbers(count):
     return f"(SELECT {total} i FROM {tables} HAVING i < {count}) numbers"
 
 
-def row_of(value):
+def row_of(text):
     """Returns the row after a change or else before it. Times get the same form at every precision."""
-    payload = value.get("payload", value)
-    row = payload["after"] or payload["before"]
+    value = json.loads(text)
+    event = value.get("payload", value)
+    row = event["after"] or event["before"]
     for field in value["schema"]["fields"][0]["fields"] if row and "schema" in value else []:
         name = field["field"]
         if row[name] is not None and field.get("name") == "io.debezium.time.Timestamp":
@@ -292,17 +278,10 @@ def row_of(value):
     return row
 
 
-def migrated(row, marker, template):
-    """Applies a `columns` marker to a row."""
-    renamed, dropped = marker.get("renamed", {}), marker.get("dropped", [])
-    kept = {renamed.get(name, name): value for name, value in row.items() if name not in dropped}
-    return dict.fromkeys(template) | kept | {name: template[name] for name in marker.get("filled", [])}
-
-
-def summary(database, table="t"):
+def summary(database, table="t", waits=True):
     """Describes a topic as in `r1 ( r1 c2 )`, where the parentheses are a reload. It omits `columns` markers."""
     symbols = {"reload-start": "(", "reload-end": ")"}
-    events = (event for event in database.events(table) if event[0] != "columns")
+    events = (event for event in database.events(table, waits) if event[0] != "columns")
     return " ".join(symbols.get(kind) or f"{kind}{row['id'] if row else ''}" for kind, row, _ in events)
 
 

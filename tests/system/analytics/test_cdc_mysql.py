@@ -185,7 +185,7 @@ RELOADING_MIGRATIONS = [
 
 def test_ordinary_migrations_need_no_operator_and_reload_only_what_they_change(database):
     def contents():
-        database.wait_until_none_is_paused()
+        database.catch_up()
         rows = {text: database.replayed(table, waits=False) for table, text in tables.items()}
         return {text: sorted(json.dumps(row, sort_keys=True) for row in rows[text]) for text in rows}
 
@@ -252,6 +252,7 @@ def test_chunks_have_each_row_once_whatever_the_key(server, database):
             "a time(3), b timestamp(6), PRIMARY KEY (a, b)",
             "sec_to_time(i % 3 - 2.5), '2026-01-01' + INTERVAL i MICROSECOND",
         ),
+        "hidden": ("a int AUTO_INCREMENT INVISIBLE PRIMARY KEY, b int", "i"),
         "promoted": ("a int NOT NULL, b int, UNIQUE (b), UNIQUE by_a (a)", "-i, NULL"),
     }
     if server.flavor == "mariadb":
@@ -263,6 +264,42 @@ def test_chunks_have_each_row_once_whatever_the_key(server, database):
     for table in keys:
         written_keys = [message.key() for *_, message in database.events(table, waits=False)]
         assert len(written_keys) == len(set(written_keys)) == count, table
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("key", ["a, b", "s, b DESC", "e, b", "u(5)"])
+def test_chunks_read_each_row_a_fixed_number_of_times(database, key):
+    def rows_read():
+        counters = "SHOW GLOBAL STATUS WHERE variable_name IN ('Handler_read_next', 'Handler_read_prev')"
+        return sum(int(value) for _, value in database.sql(counters))
+
+    count = 30_000
+    database.sql(f"CREATE TABLE t (a int, s varchar(9), e enum('z','y','x'), b int, u text, PRIMARY KEY ({key}))")
+    database.sql(f"INSERT INTO t SELECT i % 3, concat(i % 3, 'k'), 1 + i % 3, i, lpad(i, 5, 0) FROM {numbers(count)}")
+    before = rows_read()
+    database.capture("t", "--encoding", "schemaless-json")
+
+    # A prefix takes a second query for each chunk. Reading from the start each time would take 2.7 passes for each.
+    passes = 2 if "(" in key else 1
+    assert database.wait(bool)["records_written"] == count and rows_read() - before < (passes + 0.5) * count
+
+
+@pytest.mark.slow
+def test_migrations_during_a_snapshot_restart_it_only_if_they_reorder_the_keys(database):
+    database.sql(
+        f"CREATE TABLE t (id varchar(9) PRIMARY KEY, a int) SELECT concat(elt(1 + i % 2, 'a', 'B'), i) id, i a FROM {numbers(60_000)}"
+    )
+    database.post(database.names("t"), encoding="schemaless-json").ok(201)
+    database.wait(lambda status: status["records_written"])
+    database.sql("ALTER TABLE t RENAME COLUMN a TO b; ALTER TABLE t ADD a int DEFAULT 7")
+    database.check_equals_topic("t", ["id", "a", "b"])
+    written_rows = database.wait(bool)["records_written"]
+    assert written_rows == 60_000
+
+    database.command("snapshot", "--all")
+    database.wait(lambda status: status["records_written"] > written_rows)
+    database.sql("ALTER TABLE t MODIFY id varchar(9) COLLATE utf8mb4_bin")
+    database.check_equals_topic("t", ["id", "a", "b"])
 
 
 @pytest.mark.slow
@@ -357,9 +394,10 @@ def test_bad_row_pauses_only_its_table_until_it_is_corrected(broker, database):
     broker.topic(name=database.topic("t"))
     database.post(database.names("t"), database.names("u")).ok(201)
     database.wait_for_pause("id=2: column day has the value 0000-00-00")
-    database.command("status", "--wait")
+    wait_until("the other table has its snapshot", lambda: database.events("u", waits=False))
     database.sql("DELETE FROM t WHERE id = 1; INSERT INTO u (id) VALUES (1)")
-    assert (summary(database), summary(database, "u")) == ("r1", "c1")
+    database.cli.run("cdc", "status", database.name, "--wait", status=1, says="1 paused table")
+    assert (summary(database, waits=False), summary(database, "u", waits=False)) == ("r1", "c1")
 
     database.sql("UPDATE t SET day = DEFAULT")
     assert summary(database) == "r1 ( r2 )"
@@ -392,14 +430,13 @@ def test_problem_pauses_only_its_table_which_then_catches_up(database, accident,
     database.capture("t,u")
     database.sql(accident)
     database.sql("INSERT INTO u VALUES (1, 1)")
-    assert summary(database, "u") == "c1"
+    wait_until("the other table has its change", lambda: summary(database, "u", waits=False) == "c1")
 
     if remedy:
         database.wait_for_pause(says)
         database.sql(remedy)
     else:
         database.wait(lambda status: says in (status["warning"] or ""))
-    database.wait_until_none_is_paused()
     database.check_equals_topic("t", ["id", "n"])
 
 

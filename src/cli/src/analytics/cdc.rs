@@ -17,6 +17,7 @@ use tailwater_analytics_api::{ALL_TABLES, Job, JobKind, is_pattern};
 use tailwater_terminal::{TerminalSafe, notice};
 
 use super::Jobs;
+use super::cdc_verify::VerifyArgs;
 use super::job_options::JobOptions;
 
 // The group makes `create` require `--tables` and exactly one of `--postgres` and `--mysql`. Those
@@ -206,11 +207,24 @@ pub(crate) enum CdcAction {
         #[arg(long, conflicts_with = "tables")]
         all: bool,
     },
+    /// Compare tables with their topics, and report those that differ. This repairs nothing
+    Verify(VerifyArgs),
 }
 
 impl CdcAction {
     pub(crate) fn run<O: JobOptions>(&self, command: &Jobs<O>) -> anyhow::Result<()> {
-        let Self::Snapshot { name, tables, all } = self;
+        match self {
+            Self::Snapshot { name, tables, all } => Self::snapshot(command, name, tables, *all),
+            Self::Verify(arguments) => arguments.run(command),
+        }
+    }
+
+    fn snapshot<O: JobOptions>(
+        command: &Jobs<O>,
+        name: &str,
+        tables: &[String],
+        all: bool,
+    ) -> anyhow::Result<()> {
         command.change(name, "requested a snapshot in", |client| {
             let mut spec = client.job(O::KIND, name)?.spec;
             let rules = spec.table_rules();
@@ -220,7 +234,7 @@ impl CdcAction {
 
             // The job's settings count the snapshots that were requested for each table. The
             // service takes a new snapshot whenever a count rises.
-            if *all {
+            if all {
                 *cdc.snapshots.entry(ALL_TABLES.to_owned()).or_default() += 1;
             }
             for table in tables {

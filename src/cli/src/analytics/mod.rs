@@ -5,6 +5,7 @@
 //! build without the service. [`AnalyticsArgs`] finds the service's URL and creates the client.
 
 mod cdc;
+mod cdc_verify;
 mod connectors;
 mod job_options;
 mod jobs;

@@ -9,7 +9,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ChangeOperation, ColumnMask, Route, TimePrecision, Unwrap, is_pattern};
+use crate::{
+    ChangeOperation, ColumnMask, Route, TimePrecision, Unwrap, VerifyRequest, VerifyStatus,
+    is_pattern,
+};
 
 /// The key in [`CdcSpec::snapshots`] that stands for all tables.
 pub const ALL_TABLES: &str = "*";
@@ -112,6 +115,9 @@ pub struct CdcSpec {
     /// [`ALL_TABLES`]. Raising a count requests one more, and the service never lowers a count.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub snapshots: BTreeMap<String, u64>,
+    /// The last request to compare tables with their topics. The service keeps it if it is omitted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verify: Option<VerifyRequest>,
     /// Whether deleting the job leaves its replication slot in the database.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keep_slot: bool,
@@ -246,6 +252,9 @@ pub struct SourceStatus {
     /// The number of those tables whose changes are not captured. The warnings have the reasons.
     #[serde(default)]
     pub paused_tables: usize,
+    /// The progress or the results of [`CdcSpec::verify`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verification: Option<VerifyStatus>,
 }
 
 impl SourceStatus {

@@ -82,12 +82,13 @@ impl JobSpec {
     }
 
     /// Returns the flat settings that have a value. It omits an uploaded module, requests for
-    /// snapshots, and the settings that the service derives, such as a view's topics.
+    /// snapshots or verification, and the settings that the service derives, such as view topics.
     #[must_use]
     pub fn settings(&self) -> JobSettings {
         let mut spec = self.clone();
         if let Some(cdc) = spec.capture_mut() {
             cdc.snapshots.clear();
+            cdc.verify = None;
         }
         if let JobOutput::Pipeline(pipeline) = &mut spec.output {
             for step in &mut pipeline.steps {

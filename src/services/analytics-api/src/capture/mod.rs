@@ -15,8 +15,10 @@ mod columns;
 mod format;
 mod pattern;
 mod tables;
+mod verification;
 
 pub use self::columns::{ColumnMask, ColumnRules, ColumnTreatment, Mask};
 pub use self::format::{ChangeOperation, TimePrecision, Unwrap, UnwrappedDeletes};
 pub use self::pattern::{RuleError, check_pattern, is_pattern};
 pub use self::tables::{LogicalTable, Route, TableRoute, TableRules};
+pub use self::verification::{TableVerdict, VerifyRequest, VerifyStatus};

@@ -13,6 +13,7 @@ use uuid::Uuid;
 
 use crate::format::ColumnSettings;
 use crate::postgres::{self, Database};
+use crate::verify::VerifiedCapture;
 use crate::{Result, mysql};
 
 /// The threads that may wait for databases, in all and for one job.
@@ -38,9 +39,14 @@ pub(crate) fn settings(spec: &JobSpec) -> &CdcSpec {
 /// # Errors
 /// A secret cannot be read, or the database is unavailable.
 pub fn open(context: &ProcessorContext) -> Result<Box<dyn Processor>> {
-    Ok(match settings(&context.setup.spec).mysql {
+    let cdc = settings(&context.setup.spec);
+    let capture: Box<dyn Processor> = match cdc.mysql {
         Some(_) => Box::new(mysql::Capture::new(context)?),
         None => Box::new(postgres::Capture::new(context)?),
+    };
+    Ok(match cdc.verify.clone() {
+        Some(request) => Box::new(VerifiedCapture::new(capture, context, request)),
+        None => capture,
     })
 }
 
@@ -52,7 +58,12 @@ fn prepare(spec: &JobSpec, old: Option<&JobSpec>, secrets: &Secrets) -> Result<(
     }
 }
 
-fn refreshed(cdc: &CdcSpec, secrets: &Secrets, mut status: SourceStatus) -> Result<SourceStatus> {
+/// Completes `status` with the current end and size of the database's log.
+pub(crate) fn refreshed(
+    cdc: &CdcSpec,
+    secrets: &Secrets,
+    mut status: SourceStatus,
+) -> Result<SourceStatus> {
     if cdc.mysql.is_some() {
         mysql::log_status(&mysql::endpoints(cdc, secrets)?, &mut status)?;
     } else {
@@ -163,6 +174,9 @@ impl ProcessorType for Captures {
     ) -> Result<Prepared> {
         self.check(spec)?;
         if let (JobOutput::Cdc(new), Some(old)) = (&mut spec.output, old) {
+            if new.verify.is_none() {
+                new.verify.clone_from(&settings(old).verify);
+            }
             for (table, &count) in &settings(old).snapshots {
                 new.snapshots
                     .entry(table.clone())

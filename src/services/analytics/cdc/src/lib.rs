@@ -25,6 +25,7 @@ mod store;
 mod table_state;
 mod topic;
 mod transport;
+mod verify;
 
 pub use job_type::{Captures, open};
 pub use postgres::{Connection as PostgresConnection, Database as PostgresDatabase};

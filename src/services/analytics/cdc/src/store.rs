@@ -15,7 +15,7 @@ use twox_hash::XxHash64;
 use crate::Result;
 
 const POSITION_KEY: &str = "log-position";
-const TABLE_KEY_PREFIX: &str = "table/";
+pub(crate) const TABLE_KEY_PREFIX: &str = "table/";
 /// The key under which builds before 0.1.0 kept all tables.
 const OLD_FORMAT_KEY: &str = "tables";
 /// The time between commits of a position that has moved without any records.

@@ -222,6 +222,7 @@ impl TopicWriter {
         let cdc = CdcSpec {
             snapshots: BTreeMap::new(),
             tables: Vec::new(),
+            verify: None,
             ..settings(&self.spec).clone()
         };
         let json = serde_json::to_vec(&(cdc, self.spec.on_error));

@@ -20,7 +20,7 @@ use super::binlog::{Binlog, Event};
 use super::connection::{Connection, error_code, failed};
 use super::ddl::Statement;
 use super::position::{Coordinates, Position};
-use super::server::{self, OpenServer, Server, Variables, gap};
+use super::server::{self, OpenServer, Server, Variables};
 use super::setup;
 use super::snapshots::Snapshots;
 use super::stream::{Message, Rows, Stream};
@@ -32,6 +32,7 @@ use super::xa::{Replayed, XaTransactions};
 use crate::Result;
 use crate::endpoint::Endpoint;
 use crate::job_type::settings;
+use crate::topic::gap;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const PRIMARY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -71,14 +72,17 @@ pub(crate) struct Capture {
     discovery_due: Instant,
 }
 
-/// Converts an error of the stream. MariaDB reports only here that it has purged the position.
-fn stream_failed(error: io::Error) -> JobError {
-    let is_purged = error_code(&error) == Some(CANNOT_SEND_LOG)
-        && error.to_string().contains("Could not find GTID state");
-    if is_purged {
-        return gap("the binary log has been purged");
+/// Returns the stream's next message, or `None` at the deadline.
+fn next_message(stream: &mut Stream, deadline: Instant) -> Result<Option<Message>> {
+    // MariaDB reports only here that it has purged the position.
+    let is_purged = |error: &io::Error| {
+        error_code(error) == Some(CANNOT_SEND_LOG)
+            && error.to_string().contains("Could not find GTID state")
+    };
+    match stream.next(deadline) {
+        Err(error) if is_purged(&error) => gap("the binary log has been purged"),
+        other => other.map_err(failed),
     }
-    failed(error)
 }
 
 impl Capture {
@@ -167,7 +171,7 @@ impl Capture {
             } else {
                 deadline
             };
-            let Some(message) = stream.next(event_deadline).map_err(stream_failed)? else {
+            let Some(message) = next_message(stream, event_deadline)? else {
                 break;
             };
 
@@ -366,9 +370,7 @@ impl Capture {
         if binlog.coordinates.file == position.coordinates.file
             && *position.file_created.get_or_insert(created) != created
         {
-            return Err(gap(
-                "the binary log has been reset, or is that of another server",
-            ));
+            return gap("the binary log has been reset, or is that of another server");
         }
         if binlog.coordinates > position.coordinates {
             position.coordinates = binlog.coordinates.clone();

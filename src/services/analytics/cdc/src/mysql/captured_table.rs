@@ -20,7 +20,7 @@ use super::types::{Cell, Definition, Kind};
 use crate::Result;
 use crate::envelope::Change;
 use crate::job_type::settings;
-use crate::table_state::{Effect, KeyRange, Remedy, TableState, UnloggedChange};
+use crate::table_state::{Effect, KeyRange, Phase, Remedy, TableState, UnloggedChange};
 use crate::topic::TopicWriter;
 
 /// The bounds of the time after which a failed read or a paused table is tried again.
@@ -167,6 +167,11 @@ impl CapturedTable<'_> {
     pub(super) fn pause(&mut self, reason: String) {
         self.forget_declaration();
         self.cache.back_off();
+
+        // The stream will no longer show when an awaited row is corrected.
+        if self.stored.waits_for_row() {
+            self.stored.state.phase = Phase::Streaming;
+        }
         let state = &mut self.stored.state;
         self.topics.pause(state, reason, Remedy::TableFixed);
     }
@@ -317,10 +322,11 @@ impl CapturedTable<'_> {
         }
 
         match action {
+            Action::Remove => self.pause(DROPPED.to_owned()),
+            _ if self.stored.is_dropped() => self.resume(),
             Action::Create { .. } => {}
             Action::Alter(alteration) => return self.alter(alteration, origin),
             Action::Truncate => return self.truncate(origin),
-            Action::Remove => self.pause(DROPPED.to_owned()),
             Action::Replace { source } => {
                 if let Some(migrated) = self.stored.copy.clone().and_then(|copy| copy.swap(source))
                 {

@@ -22,7 +22,7 @@ use crate::Result;
 use crate::envelope::Change;
 use crate::table_state::{Key, KeyRange};
 
-const FIRST_CHUNK_ROWS: usize = 1024;
+pub(super) const FIRST_CHUNK_ROWS: usize = 1024;
 const CHUNK_ROWS_MAX: usize = 8192;
 /// A chunk ends with the row at which it exceeds this size.
 const CHUNK_BYTES_MAX: usize = 4 << 20;

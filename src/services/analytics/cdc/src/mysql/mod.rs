@@ -34,9 +34,11 @@ mod table_map;
 mod tables;
 mod types;
 mod values;
+mod verify;
 mod visibility;
 mod xa;
 
 pub(crate) use self::capture::Capture;
 pub(crate) use self::server::{endpoints, log_status};
 pub(crate) use self::setup::prepare;
+pub(crate) use self::verify::read_table;

@@ -1,7 +1,6 @@
 //! The server that a job reads, its settings and its log files.
 
 use std::collections::BTreeMap;
-use std::fmt::Display;
 
 use tailwater_analytics_api::{CdcSpec, SourceStatus};
 use tailwater_jobs::{JobError, Secrets};
@@ -11,6 +10,7 @@ use super::gtid::{GtidPosition, GtidSet, Gtids};
 use super::position::{Coordinates, Position};
 use crate::Result;
 use crate::endpoint::{Endpoint, UrlSyntax};
+use crate::topic::gap;
 
 const URL: UrlSyntax = UrlSyntax {
     schemes: ["mysql", "mariadb"],
@@ -21,14 +21,6 @@ const DAY_SECONDS: u64 = 86_400;
 
 pub(crate) fn endpoints(spec: &CdcSpec, secrets: &Secrets) -> Result<Vec<Endpoint>> {
     Endpoint::all(&URL, spec, secrets)
-}
-
-/// Returns the error for a log that no longer continues at the job's position.
-pub(super) fn gap(cause: impl Display) -> JobError {
-    JobError::Fatal(format!(
-        "{cause}, so the capture cannot continue without a gap; to start again from the current \
-         rows, run `tailwater cdc snapshot` with --all"
-    ))
 }
 
 /// One of the hosts in a job's URL, and the server that was there when the host was chosen.
@@ -291,16 +283,15 @@ pub(super) fn locate(
     let identifies_replicas = match &position.gtids {
         Some(Gtids::MySql(gtids)) if variables.has_mysql_gtids() => {
             let set = literal(&gtids.parts().join(","));
+            let committing = literal(&committing_gtids(connection)?);
             let [lost, purged] = connection.query_one(&format!(
-                "SELECT GTID_SUBTRACT({set}, @@global.gtid_executed), \
+                "SELECT GTID_SUBTRACT(GTID_SUBTRACT({set}, {committing}), @@global.gtid_executed), \
                  GTID_SUBTRACT(@@global.gtid_purged, {set})"
             ))?;
             if !lost.is_empty() {
-                return Err(lacks(&lost));
+                return lacks(&lost);
             } else if !purged.is_empty() {
-                return Err(gap(format!(
-                    "the binary log has been purged ({purged:.200})"
-                )));
+                return gap(format!("the binary log has been purged ({purged:.200})"));
             }
             !gtids.parts().is_empty()
         }
@@ -309,14 +300,14 @@ pub(super) fn locate(
             let [state] = connection.query_one("SELECT @@global.gtid_binlog_state")?;
             let lost = gtids.missing_from(&state).map_err(failed)?;
             if !lost.is_empty() {
-                return Err(lacks(&lost.to_string()));
+                return lacks(&lost.to_string());
             }
             !gtids.is_empty()
         }
         _ => {
             let file = &position.coordinates.file;
             if is_same_server && !files.iter().any(|log| log.file == *file) {
-                return Err(gap(format!("binary log {file} has been purged")));
+                return gap(format!("binary log {file} has been purged"));
             }
             position.gtids = None;
             false
@@ -325,19 +316,25 @@ pub(super) fn locate(
 
     if is_same_server {
         if files.last() < Some(&position.coordinates) {
-            return Err(gap("the binary log has been reset, or has lost its end"));
+            return gap("the binary log has been reset, or has lost its end");
         }
         return Ok(());
     } else if !identifies_replicas {
-        return Err(gap(
-            "the database is another server, and the job has no GTIDs",
-        ));
+        return gap("the database is another server, and the job has no GTIDs");
     }
     position.server = variables.identity();
     position.coordinates = Coordinates::default();
     position.file_created = None;
     position.prepared.clear();
     Ok(())
+}
+
+/// Returns the set of MySQL's transactions that may be logged, and are not committed yet.
+fn committing_gtids(connection: &mut Connection) -> Result<String> {
+    // The server follows each number with `#` and the ID of its session.
+    let query = "SELECT REGEXP_REPLACE(@@global.gtid_owned, '#[0-9]+', '')";
+    let [gtids] = connection.query_one(query)?;
+    Ok(gtids)
 }
 
 /// Sets the sizes in a status that has a position.

@@ -1,8 +1,8 @@
 //! Which logged transactions a query sees.
 //!
-//! The server logs a transaction, sends it to its replicas, and only then commits it in InnoDB. With
-//! semi-synchronous replication that last step can take seconds. So the stream can have written a
-//! change that a query does not see yet, and the query's older row would overwrite it.
+//! The server logs a transaction, sends it to its replicas, and only then commits it in InnoDB.
+//! With semi-synchronous replication that last step can take seconds. So the stream can have
+//! written a change that a query does not see yet, and the query's older row would overwrite it.
 //!
 //! | server | what shows that a transaction is visible |
 //! |---|---|

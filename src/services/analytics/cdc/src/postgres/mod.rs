@@ -28,6 +28,7 @@ mod timeline;
 mod types;
 mod user_types;
 mod values;
+mod verify;
 mod visibility;
 
 pub(crate) use self::capture::Capture;
@@ -35,3 +36,4 @@ pub use self::connection::Connection;
 pub use self::database::Database;
 pub(crate) use self::setup::prepare;
 pub(crate) use self::slot::{drop_slot, log_status, slot_name};
+pub(crate) use self::verify::read_table;

@@ -475,7 +475,7 @@ fn read_chunk(
 }
 
 /// Returns the greatest key of a table, or `None` if it has no rows.
-fn read_last_key(info: &TableInfo, connection: &mut Connection) -> Result<Option<Key>> {
+pub(super) fn read_last_key(info: &TableInfo, connection: &mut Connection) -> Result<Option<Key>> {
     let rows = connection.execute(&chunk_query::last_key(info))?;
     let Some(row) = rows.first() else {
         return Ok(None);
@@ -484,7 +484,7 @@ fn read_last_key(info: &TableInfo, connection: &mut Connection) -> Result<Option
     Ok(Some(values.map(str::to_owned).collect()))
 }
 
-fn cells(row: &DataRowBody) -> Result<Tuple<'_>> {
+pub(super) fn cells(row: &DataRowBody) -> Result<Tuple<'_>> {
     let values = texts(row)?.into_iter();
     Ok(values
         .map(|text| text.map_or(Cell::Null, Cell::Text))

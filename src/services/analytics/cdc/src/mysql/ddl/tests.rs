@@ -148,7 +148,7 @@ fn comments_defaults_and_wider_types_keep_the_rows() {
             "MODIFY id int(11) NOT NULL AUTO_INCREMENT COMMENT 'key'",
             "CONVERT TO CHARACTER SET utf8mb4 COLLATE utf8mb4_unicode_ci",
             "ADD `note` text",
-            "ADD COLUMN `user_id` bigint NULL , ADD CONSTRAINT `f` FOREIGN KEY (`user_id`) REFERENCES `u`(`id`)",
+            "ADD COLUMN `u` bigint NULL , ADD CONSTRAINT `f` FOREIGN KEY (`u`) REFERENCES `u`(`id`)",
             "ADD (a json DEFAULT NULL, b timestamp NULL)",
             "ADD COLUMN IF NOT EXISTS name int NOT NULL",
         ],
