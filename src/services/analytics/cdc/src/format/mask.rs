@@ -37,7 +37,12 @@ impl Masker {
             (Self::Truncate(_), Type::Bytes) if original.name.is_none() => Type::Bytes,
             (Self::Truncate(_), _) => return None,
         };
-        Some(kind.required().optional(original.is_optional))
+
+        let schema = kind.required().optional(original.is_optional);
+        Some(match self {
+            Self::Truncate(length) => schema.with("truncateLength", length),
+            Self::Hash { .. } | Self::Stars(_) => schema.with("masked", true),
+        })
     }
 
     /// Masks a value. Null and the placeholder for an unchanged value stay as they are.
