@@ -345,7 +345,9 @@ def test_takes_over_from_debezium_with_the_same_records(broker, service, databas
         assert len(messages) == 2 * count
         for theirs, continued in zip(messages[:count], messages[count:], strict=True):
             assert continued.key() == theirs.key()
-            assert comparable(continued, database.name) == comparable(theirs, database.name)
+            assert comparable(continued, database.name)[0] == comparable(theirs, database.name)[0]
+            # Debezium adds the header to a delete twice.
+            assert continued.headers() == [("__op", dict(theirs.headers())["__op"])]
 
 
 @pytest.mark.slow
