@@ -342,8 +342,12 @@ def test_takes_over_from_debezium_with_the_same_records(broker, service, databas
     assert len(database.messages("ready")) == 1
     for table, count in {"plain": 4, "shards": 8}.items():
         messages = database.messages(table)
-        assert len(messages) == 2 * count
-        for theirs, continued in zip(messages[:count], messages[count:], strict=True):
+        # Debezium confirms a position inside its last transaction, so the slot sends that one again.
+        repeated = len(messages) - 2 * count
+        assert 0 <= repeated <= count
+        for theirs, continued in zip(
+            messages[count - repeated : count] + messages[:count], messages[count:], strict=True
+        ):
             assert continued.key() == theirs.key()
             assert comparable(continued, database.name)[0] == comparable(theirs, database.name)[0]
             # Debezium adds the header to a delete twice.
