@@ -67,7 +67,7 @@ pub fn open(context: &ProcessorContext) -> Result<Box<dyn Processor>> {
                     cdc.auto_snapshot.get_or_insert(true);
                 }
             }
-            let changes = Outputs::detached(Vec::new());
+            let changes = Box::new(Outputs::detached(Vec::new()));
             Reader::Capture(
                 tailwater_cdc::open(&context.with_spec(capture)).map_err(reword_error)?,
                 changes,
@@ -114,7 +114,7 @@ struct State {
 /// The source of an [`ExternalPipeline`].
 enum Reader {
     /// A capture, and what it has written since the last commit.
-    Capture(Box<dyn Processor>, Outputs),
+    Capture(Box<dyn Processor>, Box<Outputs>),
     /// A source that is not open yet, because its position is still being restored from the state
     /// topic.
     Restoring(Secrets),
