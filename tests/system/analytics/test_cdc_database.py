@@ -194,7 +194,26 @@ def test_renamed_table_does_not_escape_from_its_rule(database):
     assert "secret" not in all_bytes(database, "u")
 
     database.command("snapshot", "public.u")
+    database.cli.run("cdc", "status", database.name, "--wait", status=1, says="--expose-columns")
+    assert "secret" not in all_bytes(database, "u")
+
+    database.command("alter", "--expose-columns", "public.u.email")
     wait_until("the user's decision applies", lambda: rows(database, "u") == [{"id": 1, "email": "secret"}])
+
+
+def test_mistyped_names_and_an_unreadable_table_are_reported(database):
+    database.capture("public.*", "--exclude-columns", "*.pasword,*.token")
+    wait_for_warning(database, "no table matches --tables yet")
+    database.cli.run("cdc", "snapshot", database.name, "public.order", status=1, says="has no table")
+
+    database.sql(
+        "CREATE TABLE t (id int PRIMARY KEY, token text); INSERT INTO t VALUES (1); REVOKE SELECT ON t FROM cdc"
+    )
+    database.wait_for_pause("GRANT SELECT ON public.t")
+    database.sql("GRANT SELECT ON t TO cdc")
+
+    assert database.changes("t") == [("r", {"id": 1})]
+    assert "no column matches *.pasword" in database.warnings() and "*.token" not in database.warnings()
 
 
 def test_new_rule_replaces_the_rows_and_a_mistyped_one_pauses(database):

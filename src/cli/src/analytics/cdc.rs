@@ -81,6 +81,10 @@ pub(crate) struct CdcOptions {
     /// with the file that has the salt, stars:LENGTH or truncate:LENGTH
     #[arg(long, value_name = "SCHEMA.TABLE.COLUMN=RULE", value_delimiter = ',')]
     mask_columns: Option<Vec<String>>,
+    /// Columns to capture as they are, although they may be excluded or masked ones under a new
+    /// name, separated by commas
+    #[arg(long, value_name = "SCHEMA.TABLE.COLUMN", value_delimiter = ',')]
+    expose_columns: Option<Vec<String>>,
     /// Columns that make up their table's record key, separated by commas [default: the primary
     /// key]
     #[arg(long, value_name = "SCHEMA.TABLE.COLUMN", value_delimiter = ',')]
@@ -120,12 +124,14 @@ pub(crate) struct CdcOptions {
     /// changes
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     ignore_cascades: Option<bool>,
-    /// Whether to read a table again after DDL or an unlogged write changes its rows, which repeats
-    /// rows in its topic: always (true) or never (false). An empty value restores the default
-    /// [default: only to fill an added column]
+    /// Whether to read a table again after DDL changes its rows. With true, also after a column is
+    /// renamed or added with a default, for consumers that ignore markers. With false, the table is
+    /// paused instead. An empty value restores the default [default: only if a marker cannot
+    /// describe the change]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = bool_or_empty())]
     auto_snapshot: Option<Value>,
-    /// Policy for a change that is too large or cannot be converted [default: stop]
+    /// Policy for a row that is too large or cannot be converted: pause its table (stop), or leave
+    /// the row out (skip) [default: stop]
     #[arg(long, value_name = "POLICY", value_parser = ["stop", "skip"])]
     on_error: Option<String>,
     /// File in the service's secrets directory with the job's Kafka credentials [default: the

@@ -135,8 +135,8 @@ impl VerifyArgs {
             bail!("{failed_tables} of {done_tables} tables could not be compared{example}");
         }
         bail!(
-            "{failed_tables} of {done_tables} tables differ or could not be compared; to read them \
-             again, run `tailwater cdc snapshot {} {}`",
+            "{failed_tables} of {done_tables} tables differ or could not be compared; unless \
+             `tailwater cdc status` shows them as paused, read them again with `tailwater cdc snapshot {} {}`",
             shell_word(&self.name),
             names.join(" ")
         )

@@ -55,6 +55,10 @@ pub struct CdcSpec {
     /// The columns whose values are replaced.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mask_columns: Vec<ColumnMask>,
+    /// The columns, by their exact names, that are captured as they are although they may be
+    /// excluded or masked ones under a new name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub expose_columns: Vec<String>,
     /// The columns that make up the keys of their tables' records, in place of the primary key.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub key_columns: Vec<String>,
@@ -125,9 +129,8 @@ pub struct CdcSpec {
     /// does not log.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ignore_cascades: bool,
-    /// Whether a table is read again, which repeats its rows, after a change that the log does not
-    /// have as rows. If it is not set, that happens only after a routine migration, such as adding
-    /// a column with a default.
+    /// Whether a table is read again after DDL has changed its rows. If it is not set, that happens
+    /// unless a marker can describe the change. With `false` the table is paused instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auto_snapshot: Option<bool>,
 }

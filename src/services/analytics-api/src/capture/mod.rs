@@ -19,6 +19,6 @@ mod verification;
 
 pub use self::columns::{ColumnMask, ColumnRules, ColumnTreatment, Mask};
 pub use self::format::{ChangeOperation, TimePrecision, Unwrap, UnwrappedDeletes};
-pub use self::pattern::{RuleError, check_pattern, is_pattern};
+pub use self::pattern::{Pattern, RuleError, check_pattern, is_pattern};
 pub use self::tables::{LogicalTable, Route, TableRoute, TableRules};
 pub use self::verification::{TableVerdict, VerifyRequest, VerifyStatus};

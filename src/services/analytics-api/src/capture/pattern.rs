@@ -75,13 +75,19 @@ pub(super) fn whole_name_regex(expression: &str, ignores_case: bool) -> Result<R
 
 /// One compiled entry of a list.
 #[derive(Debug, Clone)]
-pub(super) enum Pattern {
+pub enum Pattern {
+    /// An exact name.
     Name(String),
+    /// An entry with `*`, or between slashes.
     Regex(Regex),
 }
 
 impl Pattern {
-    pub(super) fn new(entry: &str) -> Result<Self, RuleError> {
+    /// Compiles an entry.
+    ///
+    /// # Errors
+    /// It is an invalid regular expression.
+    pub fn new(entry: &str) -> Result<Self, RuleError> {
         if let Some(expression) = between_slashes(entry) {
             return Ok(Self::Regex(whole_name_regex(expression, true)?));
         }
@@ -93,7 +99,9 @@ impl Pattern {
         Ok(Self::Regex(whole_name_regex(&parts.join(".*"), false)?))
     }
 
-    pub(super) fn matches(&self, name: &str) -> bool {
+    /// Returns whether the entry matches the whole of `name`.
+    #[must_use]
+    pub fn matches(&self, name: &str) -> bool {
         match self {
             Self::Name(own) => own == name,
             Self::Regex(regex) => regex.is_match(name),

@@ -54,7 +54,7 @@ fn prepare(spec: &JobSpec, old: Option<&JobSpec>, secrets: &Secrets) -> Result<(
     let cdc = settings(spec);
     match cdc.mysql {
         Some(_) => mysql::prepare(&mysql::endpoints(cdc, secrets)?, spec, old),
-        None => postgres::prepare(&Database::new(cdc, secrets)?, spec),
+        None => postgres::prepare(&Database::new(cdc, secrets)?, spec, old),
     }
 }
 

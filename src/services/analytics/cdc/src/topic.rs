@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tailwater_analytics_api::{
     CdcSpec, ChangeEncoding, ChangeOperation, ColumnChanges, ColumnTreatment, ErrorPolicy, JobSpec,
-    JobStatus, MARKER_HEADER, MARKER_TEMPLATE_HEADER, Marker, SnapshotProgress, SourceStatus,
-    TableRules,
+    JobStatus, MARKER_HEADER, MARKER_TEMPLATE_HEADER, Marker, Pattern, SnapshotProgress,
+    SourceStatus, TableRules,
 };
 use tailwater_client::{Header, Record};
 use tailwater_jobs::{JobError, Outputs, ProcessorContext, TopicClaim};
@@ -47,6 +47,8 @@ pub(crate) struct TopicWriter {
     tables_by_topic: BTreeMap<String, BTreeSet<String>>,
     /// The columns of the tables that have a hidden one.
     hiding_tables: BTreeMap<String, Vec<String>>,
+    /// The entries that exclude or mask columns, and that no column has matched yet.
+    unmatched_rules: BTreeMap<String, Pattern>,
     /// The tables whose keys must not appear in messages.
     hidden_keys: BTreeSet<String>,
     /// The number of changes that have been skipped since the last report.
@@ -75,6 +77,7 @@ impl TopicWriter {
             columns: ColumnSettings::new(cdc, &context.setup.secrets)?,
             tables_by_topic: BTreeMap::new(),
             hiding_tables: BTreeMap::new(),
+            unmatched_rules: hiding_rules(cdc),
             hidden_keys: BTreeSet::new(),
             spec,
             skipped: 0,
@@ -180,10 +183,7 @@ impl TopicWriter {
         }
 
         let cdc = settings(&self.spec);
-        let named_requests = cdc.snapshots.get(&table.name).copied().unwrap_or(0);
-        let has_new_rules = table
-            .columns
-            .adopt(&self.columns, &table.name, named_requests);
+        let has_new_rules = table.columns.adopt(&self.columns, &table.name);
 
         if self.is_requested(table) {
             table.requests = cdc.snapshot_requests(&table.name);
@@ -289,6 +289,11 @@ impl TopicWriter {
     /// Keeps the columns of a table that hides any, to recognize a later copy of it.
     fn remember_columns(&mut self, table: &TableState) {
         if let Some(names) = table.columns.names_if_hiding(&self.columns, &table.name) {
+            for name in &names {
+                let column = format!("{}.{name}", table.name);
+                self.unmatched_rules
+                    .retain(|_, rule| !rule.matches(&column));
+            }
             self.hiding_tables.insert(table.name.clone(), names);
         }
     }
@@ -299,9 +304,6 @@ impl TopicWriter {
         if table.pause().is_some_and(|pause| pause.until != until) {
             return;
         }
-        if table.pause().is_none() {
-            self.notice = Some(format!("{} was paused: {reason}", table.name));
-        }
         table.phase = Phase::Paused(Pause { reason, until });
     }
 
@@ -309,6 +311,12 @@ impl TopicWriter {
     pub(crate) fn resume(&mut self, table: &mut TableState, outputs: &mut Outputs) {
         if !self.open_topic(table, outputs) {
             return;
+        }
+        if let Some(pause) = table.pause() {
+            self.notice = Some(format!(
+                "{} has resumed after a pause: {}",
+                table.name, pause.reason
+            ));
         }
         let marker = table.resume(self.policy(table, outputs));
         push_marker(table, marker, None, outputs);
@@ -322,7 +330,10 @@ impl TopicWriter {
         outputs: &mut Outputs,
     ) {
         if table.takes_changes() {
-            self.notice = Some(format!("in {}, {}", table.name, change.cause));
+            self.notice = Some(format!(
+                "in {}, {}, which the log does not have as rows",
+                table.name, change.cause
+            ));
         }
         let marker = table.handle_unlogged(change, self.policy(table, outputs));
         push_marker(table, marker, None, outputs);
@@ -515,7 +526,9 @@ impl TopicWriter {
     ) {
         let mut problems = Vec::new();
         let mut reloads = Vec::new();
+        let mut has_tables = false;
         for (table, estimated_rows) in tables {
+            has_tables = true;
             let problem = self.problem(table);
             source.diverged_tables += usize::from(problem.is_some());
             source.paused_tables += usize::from(table.pause().is_some());
@@ -532,6 +545,16 @@ impl TopicWriter {
             progress.estimated_rows += estimated_rows.max(snapshot.rows);
             if let Some(cause) = &snapshot.cause {
                 reloads.push(format!("{} is read again, because {cause}", table.name));
+            }
+        }
+
+        // A mistyped pattern is no error, because it may be meant for a later table.
+        if source.position.is_some() && source.snapshot.is_none() {
+            if !has_tables {
+                problems.push("no table matches --tables yet".to_owned());
+            }
+            for rule in self.unmatched_rules.keys().take(WARNINGS_MAX) {
+                problems.push(format!("no column matches {rule} yet, so it hides nothing"));
             }
         }
 
@@ -575,6 +598,15 @@ impl TopicWriter {
         };
         Some(format!("{name} is paused: {reason}; {remedy}"))
     }
+}
+
+/// Returns the entries that exclude or mask columns, by their text. All of them are valid.
+fn hiding_rules(cdc: &CdcSpec) -> BTreeMap<String, Pattern> {
+    let masked = cdc.mask_columns.iter().map(|rule| &rule.columns);
+    let entries = cdc.exclude_columns.iter().chain(masked);
+    entries
+        .filter_map(|entry| Some((entry.clone(), Pattern::new(entry).ok()?)))
+        .collect()
 }
 
 /// Returns `records` if the table's topic would accept all of them, or else the reason.

@@ -476,7 +476,7 @@ impl ChangeDecoder {
         let Some(key) = &record.key else {
             return undecodable(
                 "the record has no key, which --mode merge needs (give its table a primary key, \
-                 or use --mode append)",
+                 or copy its topic with a sink that has --mode append)",
             );
         };
         let decoded = if self.decodes_key(key, record)? {

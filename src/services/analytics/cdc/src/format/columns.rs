@@ -21,6 +21,8 @@ pub(crate) struct ColumnSettings {
     /// The salts, by the names of their secrets.
     salts: BTreeMap<String, String>,
     time_precision: Option<TimePrecision>,
+    /// The columns that the user has declared harmless, each as `SCHEMA.TABLE.COLUMN`.
+    pub(super) exposed: Vec<String>,
 }
 
 impl ColumnSettings {
@@ -44,6 +46,7 @@ impl ColumnSettings {
             rules: ColumnRules::new(cdc).map_err(|error| JobError::Invalid(error.to_string()))?,
             salts,
             time_precision: cdc.time_precision,
+            exposed: cdc.expose_columns.clone(),
         })
     }
 

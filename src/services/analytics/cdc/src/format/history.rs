@@ -29,15 +29,15 @@ pub(crate) struct ColumnHistory {
     /// The suspects, by their names.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     suspects: BTreeMap<String, Original>,
-    /// The number of snapshots that have been requested with the table's name.
-    named_requests: u64,
     /// Whether the table appeared after others, and has not been compared with them yet.
     pub(crate) may_be_copy: bool,
 }
 
-/// Returns whether a rule hides `original`, and none hides `column` of `table`.
+/// Returns whether a rule hides `original`, and no setting covers `column` of `table`.
 fn is_exposed(settings: &ColumnSettings, original: &Original, table: &str, column: &str) -> bool {
-    settings.is_hidden(&original.table, &original.column) && !settings.is_hidden(table, column)
+    settings.is_hidden(&original.table, &original.column)
+        && !settings.is_hidden(table, column)
+        && !settings.exposed.contains(&format!("{table}.{column}"))
 }
 
 impl ColumnHistory {
@@ -139,18 +139,9 @@ impl ColumnHistory {
 
     /// Adopts the settings of a new worker. Returns whether they change the table's records.
     ///
-    /// A suspect is cleared by a rule for it, by the removal of the old rule, or by one more of the
-    /// `named_requests` for a snapshot of this table.
-    pub(crate) fn adopt(
-        &mut self,
-        settings: &ColumnSettings,
-        table: &str,
-        named_requests: u64,
-    ) -> bool {
-        if named_requests > self.named_requests {
-            self.named_requests = named_requests;
-            self.suspects.clear();
-        }
+    /// A suspect is cleared by a rule for it, by the removal of the old rule, or by
+    /// `expose_columns`. A snapshot does not clear it, because that is the remedy for much else.
+    pub(crate) fn adopt(&mut self, settings: &ColumnSettings, table: &str) -> bool {
         self.suspects
             .retain(|column, original| is_exposed(settings, original, table, column));
 
@@ -193,14 +184,14 @@ mod tests {
         let settings = excluding(&["s.t.email"]);
         let mut history = history(&settings, &["id email", "id mail", "id address"]);
 
-        assert!(!history.adopt(&settings, "s.t", 0));
+        assert!(!history.adopt(&settings, "s.t"));
         let expected = FormatError::Renamed {
             old: "s.t.email".to_owned(),
             new: "address".to_owned(),
         };
         assert_eq!(history.check(), Err(expected));
 
-        assert!(history.adopt(&excluding(&["s.t.email", "*.address"]), "s.t", 0));
+        assert!(history.adopt(&excluding(&["s.t.email", "*.address"]), "s.t"));
         assert_eq!(history.check(), Ok(()));
     }
 
@@ -219,11 +210,12 @@ mod tests {
     }
 
     #[test]
-    fn request_by_name_clears_a_suspect() {
-        let settings = excluding(&["*.email"]);
-        let mut history = history(&settings, &["id email", "id age"]);
+    fn exposing_a_suspect_clears_it() {
+        let mut history = history(&excluding(&["*.email"]), &["id email", "id age"]);
+        assert!(history.check().is_err());
 
-        history.adopt(&settings, "s.t", 1);
+        let exposing = json!({"exclude_columns": ["*.email"], "expose_columns": ["s.t.age"]});
+        history.adopt(&settings(exposing), "s.t");
         assert_eq!(history.check(), Ok(()));
     }
 

@@ -29,8 +29,8 @@ pub(crate) enum FormatError {
     #[error("the settings name its column {0}, which does not exist")]
     UnknownColumn(String),
     #[error(
-        "column {new} may have the values of {old}, which is excluded or masked. Add a rule \
-         for {new}, because a snapshot that names this table would capture it as it is"
+        "column {new} may have the values of {old}, which is excluded or masked. Add it to \
+         --exclude-columns or --mask-columns, or to --expose-columns to capture it as it is"
     )]
     Renamed { old: String, new: String },
     #[error("the envelope has no field {0} that could be added to its records")]

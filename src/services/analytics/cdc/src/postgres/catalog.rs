@@ -68,6 +68,8 @@ pub(super) struct TableInfo {
     pub(super) is_published: bool,
     /// Whether the publication has a row filter or a column list for it.
     pub(super) is_filtered: bool,
+    /// Whether the user may read all its rows.
+    pub(super) may_read: bool,
     /// Whether the user owns both the table and the publication.
     pub(super) may_publish: bool,
     /// The quoted names of the table or its partitions that lack a suitable replica identity.
@@ -344,6 +346,8 @@ pub(super) fn describe(
             r"SELECT nspname AS schema, c.relname AS table, c.relkind = 'p' AS is_partitioned,
                 quote_ident(nspname) || '.' || quote_ident(c.relname) AS quoted,
                 c.relreplident = 'f' AS has_full_identity,
+                coalesce(has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')
+                    AND NOT row_security_active(c.oid), false) AS may_read,
                 {fingerprint} AS fingerprint, {layout} AS layout, {FILLS} AS fills,
                 {types} AS types, storage.*, attributes.*,
                 ARRAY(

@@ -18,7 +18,7 @@ use super::table::Table;
 use super::visibility::{ReadPoint, Visibility};
 use crate::Result;
 use crate::job_type::settings;
-use crate::table_state::{Effect, UnloggedChange};
+use crate::table_state::{Effect, Phase, UnloggedChange};
 use crate::topic::gap;
 
 /// The time between observations: at least this, and this multiple of the last one's duration up to
@@ -174,8 +174,7 @@ impl CatalogWatch {
         for info in catalog::describe(control, spec, &oids)? {
             let name = info.name();
             let known = tables.all().get(&name);
-            let had_key = known.is_some_and(|table| table.state.has_key && table.state.has_records);
-            let problem = find_problem(&info, had_key, session);
+            let problem = find_problem(&info, known, session);
             if !info.is_published && publish(&info, session) {
                 // Only the next observation can see that the table is published.
                 is_complete = false;
@@ -303,18 +302,31 @@ fn publish(info: &TableInfo, session: &mut Session) -> bool {
     outcome.is_ok()
 }
 
-/// Returns the reason why the log lacks changes of a table, with the remedy.
-fn find_problem(info: &TableInfo, had_key: bool, session: &Session) -> Option<String> {
+/// Returns the reason why a table cannot be captured, with the remedy.
+fn find_problem(info: &TableInfo, known: Option<&Table>, session: &Session) -> Option<String> {
+    let state = known.map(|table| &table.state);
+    let had_key = state.is_some_and(|state| state.has_key && state.has_records);
+    let needs_snapshot = state.is_none_or(|state| state.phase != Phase::Streaming);
+
     // A published table that has never had an identity takes only inserts, which need none.
     let takes_only_inserts = info.is_published && info.layout.key.is_empty() && !had_key;
     let lacks_identity = !info.without_identity.is_empty() && !takes_only_inserts;
 
     if lacks_identity || !info.unlogged.is_empty() {
         let fix = info.logging_fixes().swap_remove(0);
-        Some(format!("its changes cannot be logged until you run {fix}"))
+        Some(format!(
+            "its changes cannot be logged until you run `{fix}`"
+        ))
     } else if !info.is_published {
         let fix = publish_statement(info, session);
-        Some(format!("it is not published until its owner runs {fix}"))
+        Some(format!("it is not published until its owner runs `{fix}`"))
+    } else if needs_snapshot && !info.may_read {
+        let user = escape_identifier(&session.primary.endpoint.user);
+        Some(format!(
+            "user {user} may not read all its rows; it needs `GRANT SELECT ON {} TO {user};`, \
+             USAGE on the schema, and BYPASSRLS if the table has row security",
+            info.quoted
+        ))
     } else if info.is_filtered {
         Some("the publication has a row filter or a column list for it".to_owned())
     } else if info.has_generated_key() {

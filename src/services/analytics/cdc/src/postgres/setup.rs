@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde::Deserialize;
-use tailwater_analytics_api::{JobSpec, is_pattern};
+use tailwater_analytics_api::{ALL_TABLES, JobSpec, is_pattern};
 use tailwater_jobs::JobError;
 
 use super::catalog::{self, Publication, TableInfo};
@@ -50,13 +50,14 @@ fn invalid<T>(message: String) -> Result<T> {
 }
 
 /// Makes the database ready for a job, or fails with the statements that an administrator must run.
-pub(crate) fn prepare(database: &Database, spec: &JobSpec) -> Result<()> {
+/// `old` has the previous settings of a job that exists.
+pub(crate) fn prepare(database: &Database, spec: &JobSpec, old: Option<&JobSpec>) -> Result<()> {
     check_names(spec)?;
     let (primary, mut connection) = database.find_primary()?;
     let user = escape_identifier(&primary.endpoint.user);
     let server = Server::query(&mut connection, spec)?;
     let publication = catalog::publication(&mut connection, spec)?;
-    let tables = find_tables(&mut connection, spec, publication)?;
+    let tables = find_tables(&mut connection, spec, old, publication)?;
     check_text_columns(spec, &tables)?;
 
     let mut fixes = server.fixes(&user);
@@ -168,13 +169,21 @@ impl Server {
 fn find_tables(
     connection: &mut Connection,
     spec: &JobSpec,
+    old: Option<&JobSpec>,
     publication: Option<Publication>,
 ) -> Result<Vec<TableInfo>> {
     let rules = table_rules(spec)?;
     let is_via_root = publication.is_none_or(|publication| publication.is_via_root);
     let listings = catalog::list(connection, spec, &rules, is_via_root)?;
 
-    let named = BTreeSet::from_iter(rules.named_tables());
+    // A table counts as named if a snapshot of it is being requested.
+    let mut named = BTreeSet::from_iter(rules.named_tables());
+    for (name, count) in &settings(spec).snapshots {
+        let is_requested = old.is_some_and(|old| settings(old).snapshots.get(name) < Some(count));
+        if is_requested && name != ALL_TABLES {
+            named.insert(name);
+        }
+    }
     let found = BTreeSet::from_iter(listings.iter().map(|table| table.name.as_str()));
     if let Some(name) = named.difference(&found).next() {
         return invalid(format!(

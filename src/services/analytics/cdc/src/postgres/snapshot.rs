@@ -149,7 +149,11 @@ impl Snapshots {
         match self.read_table(table, session, outputs) {
             Ok(true) => {}
             Ok(false) => table.reading.not_before = Some(Instant::now() + WAIT_DELAY),
-            Err(error) => table.reading.postpone(ERROR_DELAY, Some(error.to_string())),
+            Err(error) => {
+                // An observation pauses the table if the cause is a missing privilege.
+                table.fingerprint = None;
+                table.reading.postpone(ERROR_DELAY, Some(error.to_string()));
+            }
         }
         self.previous = name;
     }

@@ -43,6 +43,7 @@ pub(super) const CAPTURE: &[Property] = &[
     optional("transforms", "", List, "The aliases of transforms of the types ExtractNewRecordState, RegexRouter and ByLogicalTableRouter."),
     optional("snapshot.mode", "", OneOf(&["initial", "no_data", "never", "schema_only"]), "Whether the tables start with a snapshot. Without one, their topics may have earlier records.").or("initial"),
     optional("auto.snapshot", "cdc.auto_snapshot", Boolean, "Whether to read a table again when DDL changes its rows. By default, unless a marker can describe the change."),
+    optional("expose.columns", "cdc.expose_columns", List, "The columns to capture as they are, although they may be excluded or masked ones under a new name."),
     optional("markers", "cdc.markers", Boolean, "Whether to write the records without key and value that let lake sinks follow reloads and migrations.").or("false"),
     optional(SKIPPED_OPERATIONS, "", List, "The changes to leave out: c, u, d and t, or none.").or("none"),
     optional("tombstones.on.delete", "cdc.tombstones", Boolean, "Whether a tombstone follows each delete.").or("true"),
