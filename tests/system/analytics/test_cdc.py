@@ -134,6 +134,7 @@ def test_verifies_tls_and_is_managed_by_apply(broker, service, cli, database):
     )
     cli.run("apply", "-f", file)
     file.write_text(cli.text("apply", "export"))
+    database.catch_up()
     database.command("pause")
     database.command("snapshot", "--all")
     cli.run("apply", "-f", file, "--diff")

@@ -80,8 +80,10 @@ def test_slot_advances_beside_busy_tables_and_a_paused_job_shows_what_it_retains
     )
     database.command("pause")
     database.sql("INSERT INTO t SELECT * FROM busy")
+
+    # The reported position also waits for a check of the catalog, so it can be behind the slot's.
     source = database.wait(bool)["source"]
-    assert source["retained_bytes"] >= source["end_position"] - source["position"] > 50_000
+    assert source["retained_bytes"] > 50_000 and source["end_position"] - source["position"] > 50_000
 
 
 @pytest.mark.parametrize(

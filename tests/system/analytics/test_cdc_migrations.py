@@ -206,16 +206,22 @@ def test_auto_snapshot_setting_decides_about_reading_again(database):
     "topic", [{"partitions": 2}, {"configs": {"cleanup.policy": "compact"}}], ids=["partitions", "compacted"]
 )
 def test_topic_without_markers_repeats_rows_and_reports_lost_ones(broker, database, topic):
+    def messages():
+        # The table has one key, and so only one of the partitions has records.
+        database.catch_up()
+        partitions = range(topic.get("partitions", 1))
+        return [message for partition in partitions for message in broker.consume(database.topic("t"), partition)]
+
     broker.topic(name=database.topic("t"), **topic)
     database.sql(PARTITIONED.format(t="t"))
     database.capture("public.t")
 
     database.sql("ALTER TABLE t ADD w int DEFAULT 7")
-    assert database.changes("t") == [("r", {"id": 1, "v": 1}), ("r", {"id": 1, "v": 1, "w": 7})]
+    assert operations(messages()) == "rr" and replay(messages()) == [{"id": 1, "v": 1, "w": 7}]
     assert not database.wait(bool)["source"]["diverged_tables"]
 
     database.sql("TRUNCATE t_1; INSERT INTO t VALUES (1)")
-    assert database.operations("t") == "rrc"
+    assert operations(messages()) == "rrc"
     assert database.wait_for_warning("a partition was truncated")["source"]["diverged_tables"] == 1
 
 
