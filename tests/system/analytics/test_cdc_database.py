@@ -167,7 +167,9 @@ def test_hidden_values_never_reach_a_topic(service, database):
     assert database.wait(bool)["source"]["paused_tables"] == 0
 
 
-@pytest.mark.parametrize("then", ["", "ALTER TABLE t ADD email text;"])
+@pytest.mark.parametrize(
+    "then", ["", "ALTER TABLE t ADD email text;", "ALTER TABLE t ADD email uuid DEFAULT gen_random_uuid();"]
+)
 def test_renamed_column_does_not_escape_from_its_rule(database, then):
     database.sql("CREATE TABLE t (id int PRIMARY KEY, email text); INSERT INTO t VALUES (1, 'secret')")
     database.capture("public.t", "--mask-columns", "public.t.email=stars:1")
@@ -186,10 +188,10 @@ def test_renamed_column_does_not_escape_from_its_rule(database, then):
 
 
 def test_renamed_table_does_not_escape_from_its_rule(database):
-    database.sql("CREATE TABLE t (id int PRIMARY KEY, email text); INSERT INTO t VALUES (1, 'secret')")
+    database.sql("CREATE TABLE t (id int PRIMARY KEY, email text, v int); INSERT INTO t VALUES (1, 'secret')")
     database.capture("public.*", "--exclude-columns", "public.t.email")
 
-    database.sql("ALTER TABLE t RENAME TO u")
+    database.sql("ALTER TABLE t RENAME TO u; ALTER TABLE u DROP v")
     wait_for_warning(database, "may have the values of public.t.email")
     assert "secret" not in all_bytes(database, "u")
 
@@ -199,6 +201,16 @@ def test_renamed_table_does_not_escape_from_its_rule(database):
 
     database.command("alter", "--expose-columns", "public.u.email")
     wait_until("the user's decision applies", lambda: rows(database, "u") == [{"id": 1, "email": "secret"}])
+
+
+def test_mask_ignores_case_and_pauses_where_it_cannot_apply(database):
+    database.sql("""CREATE TABLE t (id int PRIMARY KEY, "Email" text); INSERT INTO t VALUES (1, 'secret')""")
+    database.capture("public.t", "--mask-columns", "*.email=stars:1,*.pin=truncate:2")
+    assert rows(database, "t") == [{"id": 1, "Email": "*"}]
+
+    database.sql("ALTER TABLE t ADD pin bigint; UPDATE t SET pin = 47114711")
+    database.wait_for_pause("column pin has neither text nor bytes")
+    assert "47114711" not in all_bytes(database, "t")
 
 
 def test_mistyped_names_and_an_unreadable_table_are_reported(database):

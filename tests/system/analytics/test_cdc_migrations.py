@@ -82,6 +82,11 @@ CHANGE_ROWS = {
         PLAIN,
         "ALTER TABLE {t} DROP CONSTRAINT {t}_pkey; INSERT INTO {t} VALUES (1, 2); ALTER TABLE {t} ADD PRIMARY KEY (v)",
     ),
+    "key_restored": (
+        PLAIN + "; ALTER TABLE {t} REPLICA IDENTITY FULL",
+        """ALTER TABLE {t} DROP CONSTRAINT {t}_pkey; INSERT INTO {t} VALUES (1, 9); DELETE FROM {t} WHERE v = 9;
+        ALTER TABLE {t} ADD PRIMARY KEY (id)""",
+    ),
     "ambiguous": (PLAIN, "UPDATE {t} SET v = 5; ALTER TABLE {t} DROP v, ADD v int" + INSERT),
     "relabeled": (ENUM, "ALTER TYPE {t}_e RENAME VALUE 'a' TO 'b'"),
     "typo": (ENUM, TYPO % "'typo'"),

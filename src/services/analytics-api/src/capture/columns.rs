@@ -117,14 +117,14 @@ impl ColumnRules {
     pub fn new(spec: &CdcSpec) -> Result<Self, RuleError> {
         let mut masks = Vec::new();
         for ColumnMask { columns, mask } in &spec.mask_columns {
-            masks.push((Pattern::new(columns)?, mask.clone()));
+            masks.push((Pattern::hiding(columns)?, mask.clone()));
         }
         // A truncation hides the least, so any other mask of the same column comes first.
         masks.sort_by_key(|(_, mask)| matches!(mask, Mask::Truncate(_)));
 
         Ok(Self {
             included: PatternList::new(&spec.columns)?,
-            excluded: PatternList::new(&spec.exclude_columns)?,
+            excluded: PatternList::hiding(&spec.exclude_columns)?,
             masks,
             text: PatternList::new(&spec.text_columns)?,
             keys: PatternList::new(&spec.key_columns)?,

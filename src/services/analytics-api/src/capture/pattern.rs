@@ -83,11 +83,20 @@ pub enum Pattern {
 }
 
 impl Pattern {
-    /// Compiles an entry.
+    pub(super) fn new(entry: &str) -> Result<Self, RuleError> {
+        Self::compile(entry, false)
+    }
+
+    /// Compiles an entry that excludes or masks columns. With `*` it ignores case, so that
+    /// `*.email` also hides a column `Email`.
     ///
     /// # Errors
     /// It is an invalid regular expression.
-    pub fn new(entry: &str) -> Result<Self, RuleError> {
+    pub fn hiding(entry: &str) -> Result<Self, RuleError> {
+        Self::compile(entry, true)
+    }
+
+    fn compile(entry: &str, ignores_case: bool) -> Result<Self, RuleError> {
         if let Some(expression) = between_slashes(entry) {
             return Ok(Self::Regex(whole_name_regex(expression, true)?));
         }
@@ -96,7 +105,10 @@ impl Pattern {
         }
 
         let parts: Vec<String> = entry.split('*').map(regex::escape).collect();
-        Ok(Self::Regex(whole_name_regex(&parts.join(".*"), false)?))
+        Ok(Self::Regex(whole_name_regex(
+            &parts.join(".*"),
+            ignores_case,
+        )?))
     }
 
     /// Returns whether the entry matches the whole of `name`.
@@ -124,6 +136,11 @@ pub(super) struct PatternList(pub(super) Vec<Pattern>);
 impl PatternList {
     pub(super) fn new(entries: &[String]) -> Result<Self, RuleError> {
         let patterns = entries.iter().map(|entry| Pattern::new(entry));
+        Ok(Self(patterns.collect::<Result<_, _>>()?))
+    }
+
+    pub(super) fn hiding(entries: &[String]) -> Result<Self, RuleError> {
+        let patterns = entries.iter().map(|entry| Pattern::hiding(entry));
         Ok(Self(patterns.collect::<Result<_, _>>()?))
     }
 

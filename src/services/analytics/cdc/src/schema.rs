@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 pub(crate) const DECIMAL: &str = "org.apache.kafka.connect.data.Decimal";
 pub(crate) const PRECISION: &str = "connect.decimal.precision";
 pub(crate) const ZONED_TIMESTAMP: &str = "io.debezium.time.ZonedTimestamp";
+/// The most digits of a decimal column in a lake table. A reload gives a wider one another type.
+pub(crate) const DECIMAL_DIGITS_MAX: u8 = 38;
 pub(crate) const ENUM: &str = "io.debezium.data.Enum";
 
 /// What Debezium puts in place of a large value that an update has not changed.

@@ -353,6 +353,13 @@ impl TopicWriter {
         push_marker(table, marker, None, outputs);
     }
 
+    /// Notes that column `old` has, or may have, become `new`. The source must report every rename
+    /// before it builds the next encoder, also for a table that is paused or reloaded.
+    pub(crate) fn note_rename(&self, table: &mut TableState, old: &str, new: &str) {
+        let history = &mut table.columns;
+        history.note_rename(&self.columns, &table.name, old, new);
+    }
+
     /// Tells readers of new columns that have kept the rows, or of an empty table. `template` is a
     /// row for `encoder` that has the values of the filled columns, and [`Schema::filler`]s.
     pub(crate) fn change_columns<'a>(
@@ -364,11 +371,6 @@ impl TopicWriter {
         source: &Datum<'a>,
         outputs: &mut Outputs,
     ) {
-        for (old, new) in &changes.renamed {
-            table
-                .columns
-                .note_rename(&self.columns, &table.name, old, new);
-        }
         if self.pause_if_exposed(table) || !table.takes_changes() {
             return;
         }
@@ -605,7 +607,7 @@ fn hiding_rules(cdc: &CdcSpec) -> BTreeMap<String, Pattern> {
     let masked = cdc.mask_columns.iter().map(|rule| &rule.columns);
     let entries = cdc.exclude_columns.iter().chain(masked);
     entries
-        .filter_map(|entry| Some((entry.clone(), Pattern::new(entry).ok()?)))
+        .filter_map(|entry| Some((entry.clone(), Pattern::hiding(entry).ok()?)))
         .collect()
 }
 

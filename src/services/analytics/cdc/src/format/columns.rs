@@ -142,7 +142,7 @@ impl RowFormat {
             steps: Vec::new(),
         };
         for (index, (name, mut schema)) in columns.into_iter().enumerate() {
-            let step = plan_step(settings, table, &name, &mut schema);
+            let step = plan_step(settings, table, &name, &mut schema)?;
             if let Some(position) = key.iter().position(|key_index| *key_index == index) {
                 // Only a hash keeps the keys of different rows apart.
                 if let Step::Drop | Step::Mask(Masker::Stars(_) | Masker::Truncate(_)) = step {
@@ -192,24 +192,28 @@ impl RowFormat {
 }
 
 /// Returns what happens to a column, and changes `schema` to that of the results.
-fn plan_step(settings: &ColumnSettings, table: &str, column: &str, schema: &mut Schema) -> Step {
+fn plan_step(
+    settings: &ColumnSettings,
+    table: &str,
+    column: &str,
+    schema: &mut Schema,
+) -> Result<Step, FormatError> {
     match settings.rules.treatment(table, column) {
         ColumnTreatment::Plain => {}
-        ColumnTreatment::Excluded => return Step::Drop,
+        ColumnTreatment::Excluded => return Ok(Step::Drop),
         ColumnTreatment::Masked(mask) => {
             let masker = settings.masker(mask);
-            if let Some(masked) = masker.schema(schema) {
-                *schema = masked;
-                return Step::Mask(masker);
-            }
+            let masked = masker.schema(schema);
+            *schema = masked.ok_or_else(|| FormatError::NotTruncatable(column.to_owned()))?;
+            return Ok(Step::Mask(masker));
         }
     }
 
     let precision = settings.time_precision;
-    match precision.and_then(|precision| TimeConversion::new(schema, precision)) {
-        Some(conversion) => Step::ConvertTime(conversion, column.to_owned()),
-        None => Step::Keep,
-    }
+    let conversion = precision.and_then(|precision| TimeConversion::new(schema, precision));
+    Ok(conversion.map_or(Step::Keep, |conversion| {
+        Step::ConvertTime(conversion, column.to_owned())
+    }))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! Rules match names. If the masked column `email` is renamed to `address`, no rule matches it, and
 //! its values would reach the topic. The table pauses instead. A log does not show every rename, so
 //! any plain column that appears while a hidden one disappears is a *suspect* too. So is one in a
-//! new table that has all the columns of a known one, since that table may have been renamed or
+//! new table that has most columns of a known one, since that table may have been renamed or
 //! copied.
 
 use std::collections::BTreeMap;
@@ -100,10 +100,11 @@ impl ColumnHistory {
             return;
         }
         for (known_table, columns) in known {
-            if !columns.iter().all(|column| self.names.contains(column)) {
+            let shared = Vec::from_iter(columns.iter().filter(|name| self.names.contains(name)));
+            if 2 * shared.len() <= columns.len() {
                 continue;
             }
-            for column in columns {
+            for column in shared {
                 let original = Original {
                     table: known_table.clone(),
                     column: column.clone(),
@@ -196,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn new_table_with_all_columns_of_a_known_one_may_be_its_copy() {
+    fn new_table_with_most_columns_of_a_known_one_may_be_its_copy() {
         let settings = excluding(&["s.users.email"]);
         let columns = vec!["id".to_owned(), "email".to_owned()];
         let known = BTreeMap::from([("s.users".to_owned(), columns)]);

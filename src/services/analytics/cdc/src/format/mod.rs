@@ -24,6 +24,11 @@ pub(crate) enum FormatError {
          (--key-columns chooses another key)"
     )]
     HiddenKey(String),
+    #[error(
+        "column {0} has neither text nor bytes, so it cannot be truncated; choose another mask, or \
+         add it to --text-columns"
+    )]
+    NotTruncatable(String),
     #[error("the settings exclude all of its columns")]
     NoColumns,
     #[error("the settings name its column {0}, which does not exist")]

@@ -364,6 +364,10 @@ impl CapturedTable<'_> {
     }
 
     fn alter(&mut self, alteration: &Alteration, origin: &Origin<'_>) -> Result<()> {
+        for (old, new) in alteration.renamed_columns() {
+            self.topics.note_rename(&mut self.stored.state, old, new);
+        }
+
         if alteration.adds_cascade && !self.shared.allows_cascades {
             self.pause(cascade_problem(&self.stored.state.name));
             return Ok(());
@@ -384,6 +388,11 @@ impl CapturedTable<'_> {
 
     /// Continues with the columns after a migration that has kept the rows.
     fn migrate(&mut self, migrated: Migrated, origin: &Origin<'_>) -> Result<()> {
+        // The renames of an online tool's copy have not passed through `alter`.
+        for (old, new) in &migrated.changes.renamed {
+            self.topics.note_rename(&mut self.stored.state, old, new);
+        }
+
         let definition = migrated.declaration.definition();
         let old = self.stored.declaration.as_ref();
         let has_new_columns = old.is_none_or(|old| old.definition() != definition)

@@ -285,6 +285,9 @@ fn layout_expression() -> String {
             'file', c.relfilenode::int8,
             'last_column', c.relnatts,
             'key', {key},
+            'key_constraint', (
+                SELECT oid::int8 FROM pg_constraint
+                WHERE conrelid = c.oid AND contype = 'p' AND c.relreplident = 'f'),
             'membership', concat(p.oid, '/', p.xmin, '/', m.oid),
             'columns', (
                 SELECT coalesce(json_object_agg(attnum, json_build_object(

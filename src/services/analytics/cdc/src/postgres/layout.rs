@@ -21,6 +21,9 @@ pub(super) struct Layout {
     pub(super) last_column: i16,
     /// The columns of the index that is the replica identity, or else of the primary key.
     pub(super) key: Vec<String>,
+    /// The OID of the primary key's constraint, if the replica identity is full. Only then can rows
+    /// be changed while that constraint is dropped.
+    pub(super) key_constraint: Option<u32>,
     /// The partitions of all levels, by OID.
     pub(super) partitions: BTreeMap<u32, Partition>,
     /// The versions of the publication and of the table's entry in it, which differ even after a
@@ -121,6 +124,13 @@ impl Layout {
             changes.push(UnloggedChange::new(cause, Effect::RemovesRows));
         }
 
+        if let (Some(old_oid), Some(new_oid)) = (self.key_constraint, new.key_constraint)
+            && old_oid != new_oid
+        {
+            let cause = "its primary key was dropped and added again";
+            changes.push(UnloggedChange::new(cause, Effect::ReplacesRows));
+        }
+
         let is_rewritten = self.file != new.file || has_new_partition_file;
         for (number, column) in &new.columns {
             if let Some(change) = self.column_change(*number, column, is_rewritten) {
@@ -185,6 +195,7 @@ pub(super) mod tests {
                 .collect(),
             last_column: columns.last().unwrap().0,
             key: vec!["id".to_owned()],
+            key_constraint: None,
             partitions: BTreeMap::new(),
             membership: "1/2".to_owned(),
         }

@@ -11,6 +11,7 @@ use tailwater_analytics_api::ColumnChanges;
 
 use super::layout::Layout;
 use super::pgoutput::Relation;
+use crate::schema::DECIMAL_DIGITS_MAX;
 use crate::table_state::{Effect, UnloggedChange};
 
 const INT8: u32 = 20;
@@ -84,7 +85,9 @@ impl Field {
             // The upper half of the modifier has the precision, and the lower half the scale.
             (NUMERIC, _) => {
                 let has_same_scale = self.type_modifier & 0xffff == new.type_modifier & 0xffff;
-                has_same_scale && (0..new.type_modifier).contains(&self.type_modifier)
+                let fits = |field: &Self| field.type_modifier >> 16 <= DECIMAL_DIGITS_MAX.into();
+                let is_wider = (0..new.type_modifier).contains(&self.type_modifier);
+                has_same_scale && is_wider && fits(self) == fits(new)
             }
             _ => false,
         }
@@ -213,6 +216,27 @@ impl Shape {
             assignments = assign(&candidates, &relation.fields, |_, _| true);
         }
         assignments.pop().filter(|_| assignments.is_empty())
+    }
+
+    /// Returns each old name with the new name of its column. If the columns cannot be told apart,
+    /// any old name may have become any name that is new.
+    pub(super) fn possible_renames(&self, new: &Self) -> Vec<(String, String)> {
+        let is_resolved = self.is_resolved() && new.is_resolved();
+        let mut renames = Vec::new();
+        for old in &self.fields {
+            if is_resolved {
+                let field = self.number(&old.name).and_then(|number| new.field(number));
+                let renamed = field.filter(|field| field.name != old.name);
+                renames.extend(renamed.map(|field| (old.name.clone(), field.name.clone())));
+                continue;
+            }
+            for field in &new.fields {
+                if self.position(&field.name).is_none() {
+                    renames.push((old.name.clone(), field.name.clone()));
+                }
+            }
+        }
+        renames
     }
 
     /// Compares this shape with the next one. `fills` has the values that existing rows have in
@@ -426,5 +450,6 @@ mod tests {
         assert_eq!(retyped(0, (TIMESTAMP, -1), (TIMESTAMP, 6)), None);
         assert_eq!(retyped(0, (VARCHAR, 14), (TEXT, -1)), None);
         assert!(retyped(1, numeric(10, 2), numeric(12, 3)).is_some());
+        assert!(retyped(1, numeric(30, 2), numeric(60, 2)).is_some());
     }
 }

@@ -192,6 +192,10 @@ impl Table {
         session: &mut Session,
         outputs: &mut Outputs,
     ) -> Result<()> {
+        for (old, new) in self.shape.possible_renames(&shape) {
+            session.writer.note_rename(&mut self.state, &old, &new);
+        }
+
         let no_fills = BTreeMap::new();
         let fills = self.info.as_ref().map_or(&no_fills, |info| &info.fills);
         let transition = self.shape.transition(&shape, fills);

@@ -107,7 +107,8 @@ mod tests {
             deleted: (0..deleted_percent).collect(),
             ..StoredFile::default()
         };
-        vec![Arc::new(file); count]
+        let file = Arc::new(file);
+        vec![file; count]
     }
 
     fn group_sizes(files: &[Arc<StoredFile>]) -> Vec<usize> {

@@ -39,6 +39,23 @@ pub(in crate::mysql) struct Alteration {
     pub(in crate::mysql) adds_cascade: bool,
 }
 
+impl Alteration {
+    /// Returns the old and the new name of each column that the statement renames.
+    pub(in crate::mysql) fn renamed_columns(&self) -> Vec<(&str, &str)> {
+        let mut renames = Vec::new();
+        for clause in &self.clauses {
+            match clause {
+                Clause::Rename { old_name, new_name } => renames.push((&**old_name, &**new_name)),
+                Clause::Redefine { old_name, column } if *old_name != column.name => {
+                    renames.push((old_name, &column.name));
+                }
+                _ => {}
+            }
+        }
+        renames
+    }
+}
+
 #[derive(Debug, Clone)]
 pub(super) enum Clause {
     Add {

@@ -9,6 +9,7 @@ use tailwater_analytics_api::ColumnChanges;
 use super::alteration::{Alteration, Clause, ColumnSyntax, DefaultValue, Place};
 use super::declaration::{ColumnDeclaration, DataType, Size, TableDeclaration};
 use crate::mysql::types::{Charset, Kind, encoding};
+use crate::schema::DECIMAL_DIGITS_MAX;
 use crate::table_state::{Effect, UnloggedChange};
 
 /// The largest magnitude up to which a `FLOAT` holds every integer.
@@ -431,7 +432,11 @@ fn keeps_values(old: &DataType, new: &DataType, is_checked: bool) -> bool {
                 precision: new_precision,
                 scale: new_scale,
             },
-        ) => new_scale == scale && (is_checked || new_precision >= precision),
+        ) => {
+            let outgrows_lakes =
+                precision <= DECIMAL_DIGITS_MAX && new_precision > DECIMAL_DIGITS_MAX;
+            new_scale == scale && (is_checked || new_precision >= precision) && !outgrows_lakes
+        }
         (Kind::Time(digits), Kind::Time(new_digits))
         | (Kind::DateTime(digits), Kind::DateTime(new_digits))
         | (Kind::Timestamp(digits), Kind::Timestamp(new_digits)) => new_digits >= digits,
