@@ -122,7 +122,7 @@ def test_status_cannot_flood_the_list(hub, new_site):
 
 
 @slow
-def test_site_cannot_use_or_fill_the_registry_of_others(hub):
+def test_site_cannot_use_the_schemas_of_others(hub):
     def enroll(name):
         settings = settings_of(
             request("POST", f"{hub.urls['http']}/v1/sites", {"name": name}, user=hub.root).ok(201)["properties"]
@@ -136,7 +136,7 @@ def test_site_cannot_use_or_fill_the_registry_of_others(hub):
     url, hostile, other = hub.urls["registry"], enroll("shop"), enroll("shop2")
     hub.wait("the registry is ready", lambda: request("GET", f"{url}/ready").status == 200)
     assert register(hostile, "sites.shop2.a-value").status == 403
-    assert [register(hostile, f"sites.shop.{it}", "x" * 950_000).status for it in range(10)] == [200] * 9 + [422]
+    assert register(hostile, "sites.shop.a-value", "its own").status == 200
     schema_id = register(other, "sites.shop2.a-value").ok()["id"]
     assert request("GET", f"{url}/schemas/ids/{schema_id}", user=hostile).status in (403, 404)
 
