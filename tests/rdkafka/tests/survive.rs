@@ -122,6 +122,9 @@ fn produce(dir: &Path, lines: &[&[u8]], kills: usize) -> (Vec<Acknowledged>, Bro
     let mut broker = options.start();
     let listen = broker.bootstrap();
     let (sender, receiver) = channel();
+
+    // A queue that held all lines after the last kill's would let the loop end before that kill.
+    let queued_max = (lines.len() / (kills + 1) / 2).min(20_000);
     let producer: ThreadedProducer<Acknowledgements> = ClientConfig::new()
         .set("bootstrap.servers", &listen)
         .set("enable.idempotence", "true")
@@ -129,7 +132,7 @@ fn produce(dir: &Path, lines: &[&[u8]], kills: usize) -> (Vec<Acknowledged>, Bro
         .set("linger.ms", "2")
         .set("message.timeout.ms", "300000")
         .set("reconnect.backoff.max.ms", "200")
-        .set("queue.buffering.max.messages", "20000")
+        .set("queue.buffering.max.messages", queued_max.to_string())
         .create_with_context(Acknowledgements(sender))
         .expect("a producer");
     let mut acknowledged = Vec::with_capacity(lines.len());
