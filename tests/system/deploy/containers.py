@@ -41,7 +41,8 @@ class Container:
         self.name, self.root, self.log = name, work / name, work / f"{name}.log"
         self.limits = {"TAILWATER_SHARDS": str(int(cpus)), "TAILWATER_MEMORY": f"{memory_bytes >> 21}MiB", **SMALL_DISK}
         self.host = self.process = self.environment = None
-        for library in re.findall(r"/\S+", run("ldd", BINARY)):
+        # The loader needs its cache to find a library outside its default directories.
+        for library in [*re.findall(r"/\S+", run("ldd", BINARY)), "/etc/ld.so.cache"]:
             shutil.copy(library, self.create(library))
         self.create("/etc/nsswitch.conf").write_text("hosts: files\n")
         for source, target in ((BINARY, "/usr/bin/tailwater"), ("/etc/hosts", "/etc/hosts")):
