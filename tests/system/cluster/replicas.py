@@ -50,7 +50,7 @@ def read_batches(node, topic, index, start, end):
     return batches
 
 
-def read_replicas(cluster, topic, index):
+def read_replicas(cluster, topic, index, is_diskless=False):
     """Returns each replica's batches up to the leader's high watermark, by node ID, or None to retry."""
     state = cluster.running()[0].partitions(topic)[topic, index]
     if state["leader_id"] < 0:
@@ -58,9 +58,10 @@ def read_replicas(cluster, topic, index):
     start, end = (list_offset(cluster.nodes[state["leader_id"]], topic, index, timestamp) for timestamp in (-2, -1))
     if None in (start, end):
         return None
-    logs = {
-        replica: read_batches(cluster.nodes[replica], topic, index, start, end) for replica in state["replica_nodes"]
-    }
+
+    # A diskless partition also lists the brokers that could serve their own racks from the bucket.
+    replicas = [state["leader_id"]] if is_diskless else state["replica_nodes"]
+    logs = {replica: read_batches(cluster.nodes[replica], topic, index, start, end) for replica in replicas}
     return None if None in logs.values() else logs
 
 
@@ -82,7 +83,8 @@ def compare(cluster, factor=3, diskless=()):
     partitions, count = cluster.wait("a node responds", cluster.running()[0].partitions), 0
     for topic, index in partitions:
         logs = cluster.wait(
-            f"all replicas serve {topic}-{index}", lambda at=(topic, index): read_replicas(cluster, *at)
+            f"all replicas serve {topic}-{index}",
+            lambda at=(topic, index, topic in diskless): read_replicas(cluster, *at),
         )
         assert len(logs) == (1 if topic in diskless else factor), f"{topic}-{index} has the replicas {list(logs)}"
         (first, expected), *others = logs.items()
