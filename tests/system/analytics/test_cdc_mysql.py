@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from system.analytics.captures import comparable
+from system.analytics.captures import comparable, marker
 from system.analytics.mysql import TYPES, MySql, MySqlDatabase, numbers, prepare, summary
 from system.analytics.pipelines import written
 from system.analytics.postgres import debezium
@@ -665,7 +665,7 @@ def test_records_equal_debeziums(broker, server, database):
             120,
         )
     for table, topic in topics.items():
-        records = [it for it in database.messages(table) if it.key() or it.value()]
+        records = [message for message in database.messages(table) if not marker(message)]
         for ours, theirs in zip(records, broker.consume(topic), strict=True):
             assert comparable(ours, database.name) == comparable(theirs, "oracle")
 
