@@ -70,6 +70,8 @@ pub struct TopicReader {
     topic: TopicSnapshot,
     /// The end of the assigned range in each partition.
     ends: Offsets,
+    /// The last stable offset of each partition, as of the last fetch that advanced in it.
+    fetched_ends: Offsets,
     /// The chunks that have been fetched and not returned yet.
     ready: VecDeque<RecordChunk>,
     /// The comparison of the fingerprints with the log. Present after
@@ -88,6 +90,7 @@ impl TopicReader {
             consumer,
             topic: topic.clone(),
             ends: Offsets::new(),
+            fetched_ends: Offsets::new(),
             ready: VecDeque::new(),
             watch: None,
         }
@@ -238,6 +241,12 @@ impl TopicReader {
         Ok(first.into_iter().chain(self.ready.drain(..)).collect())
     }
 
+    /// Returns the last stable offset that a partition had when its last chunk was fetched.
+    #[must_use]
+    pub fn fetched_end(&self, partition: i32) -> Option<i64> {
+        self.fetched_ends.get(&partition).copied()
+    }
+
     /// Requests the topic's current offsets.
     ///
     /// # Errors
@@ -358,6 +367,8 @@ impl TopicReader {
     /// Divides the fetched records of a partition's assigned range into chunks.
     fn enqueue(&mut self, mut fetched: Fetched) {
         let partition = fetched.partition;
+        self.fetched_ends.insert(partition, fetched.end_offset);
+
         let end = self.ends[&partition];
         if fetched.next_offset >= end {
             fetched.records.retain(|record| record.offset < end);

@@ -72,13 +72,13 @@ fn only_topic<'a>(spec: &JobSpec, topics: &'a [TopicSnapshot]) -> Option<&'a Top
     }
 }
 
-/// Returns the offsets at one end of a job's topics.
+/// Returns the offsets at one end of each of a job's topics.
 pub(crate) fn offsets_to_store(
     spec: &JobSpec,
     topics: &[TopicSnapshot],
-    position: StartPosition,
+    position: impl Fn(&TopicSnapshot) -> StartPosition,
 ) -> StoredOffsets {
-    let offsets = |topic: &TopicSnapshot| match position {
+    let offsets = |topic: &TopicSnapshot| match position(topic) {
         StartPosition::Earliest => topic.start_offsets(),
         StartPosition::Latest => topic.end_offsets(),
     };
@@ -100,13 +100,13 @@ pub(crate) fn offsets_to_store(
 async fn fingerprints_to_store(
     client: &mut Client<Tokio>,
     topics: &[TopicSnapshot],
-    position: StartPosition,
+    position: impl Fn(&TopicSnapshot) -> StartPosition,
 ) -> BTreeMap<Uuid, Fingerprints> {
     let deadline = Instant::now() + FINGERPRINTS_TIMEOUT;
     let mut all = BTreeMap::<Uuid, Fingerprints>::new();
     for topic in topics {
         for (&partition, available) in &topic.partitions {
-            let fingerprint = match position {
+            let fingerprint = match position(topic) {
                 StartPosition::Earliest => Fingerprint::at_log_start(available.start),
                 StartPosition::Latest if Instant::now() >= deadline => {
                     Fingerprint::at_log_start(available.end)
@@ -245,9 +245,16 @@ impl JobRequest {
         }
         Box::pin(validation::create_topics(caller, &spec, &topics)).await?;
 
-        // Record where the job starts.
-        let start_fingerprints = fingerprints_to_store(&mut client, &topics, spec.start).await;
-        let start = offsets_to_store(&spec, &topics, spec.start);
+        // Record where the job starts. A table would lack rows without its older records.
+        let position = |topic: &TopicSnapshot| {
+            if prepared.tables.contains(&*topic.name) {
+                StartPosition::Earliest
+            } else {
+                spec.start
+            }
+        };
+        let start_fingerprints = fingerprints_to_store(&mut client, &topics, position).await;
+        let start = offsets_to_store(&spec, &topics, position);
         check_start_size(&(&start.of_only_topic, &start.by_topic, &start_fingerprints))?;
 
         // A processor's topics and initial state must exist before any instance sees the job.

@@ -127,7 +127,7 @@ async fn resume(request: JobRequest, Path(name): Path<String>, body: Bytes) -> R
     if !body.is_empty() && parse::<ResumeRequest>(&body)?.skip_deleted {
         priority = priority_of(access::is_administrator(&request.caller).await?);
         let topics = Box::pin(validation::snapshots(&request.caller, spec, Some(job.id))).await?;
-        skip_to = Some(offsets_to_store(spec, &topics, StartPosition::Earliest));
+        skip_to = Some(offsets_to_store(spec, &topics, |_| StartPosition::Earliest));
         for topic in &topics {
             let accepted = AcceptedLoss {
                 time_ms: now_ms(),

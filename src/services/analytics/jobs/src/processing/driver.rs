@@ -60,6 +60,9 @@ const CHECKPOINT_KEY: &str = "checkpoint";
 #[derive(Default, Serialize, Deserialize)]
 struct Checkpoint {
     offsets: BTreeMap<String, Offsets>,
+    /// While the processor has unfinished work, the earlier offsets up to which all is done.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    finished_offsets: Option<BTreeMap<String, Offsets>>,
     /// The fingerprints of the records before `offsets`.
     #[serde(default, rename = "read")]
     fingerprints: BTreeMap<String, Fingerprints>,
@@ -213,6 +216,7 @@ impl<'a> Driver<'a> {
     ) -> Result<Self, JobError> {
         let setup = &context.setup;
         let mut inputs = Inputs::connect(&context.kafka).await?;
+        inputs.set_tables(processor.tables());
         let mut outputs = Outputs::new(context);
         refresh_outputs(setup, &mut inputs, &mut outputs).await?;
         if setup.spec.kind() == JobKind::Cdc {
@@ -481,6 +485,8 @@ impl<'a> Driver<'a> {
                     .poll(&mut self.outputs, Instant::now() + COMMIT_INTERVAL);
                 self.commit().await?;
                 polled?;
+            } else if self.processor.has_unfinished_work() {
+                self.resume().await?;
             } else {
                 self.process_poll(control).await?;
             }
@@ -515,6 +521,10 @@ impl<'a> Driver<'a> {
                 if control.is_stopping() {
                     return Ok(());
                 }
+                if self.processor.has_unfinished_work() {
+                    self.resume().await?;
+                    continue;
+                }
 
                 let count = self.process(&input, rest).await?;
                 let done = &rest[..count];
@@ -522,8 +532,7 @@ impl<'a> Driver<'a> {
                 let position = rest.first().map_or(next_offset, |record| record.offset);
                 self.inputs.advance_past(&input, done, position);
 
-                let is_full = self.outputs.is_full() || self.processor.is_full();
-                if is_full || self.last_commit_attempt.elapsed() >= BACKLOG_COMMIT_INTERVAL {
+                if self.is_commit_due() {
                     self.commit().await?;
                     if self.is_buffer_full() {
                         return Ok(());
@@ -541,6 +550,25 @@ impl<'a> Driver<'a> {
             COMMIT_INTERVAL
         };
         if self.last_commit_attempt.elapsed() >= interval {
+            self.commit().await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether to commit although there is more to do.
+    fn is_commit_due(&self) -> bool {
+        self.outputs.is_full()
+            || self.processor.is_full()
+            || self.last_commit_attempt.elapsed() >= BACKLOG_COMMIT_INTERVAL
+    }
+
+    /// Lets the processor do a part of its unfinished work, and commits if that is due.
+    async fn resume(&mut self) -> Result<(), JobError> {
+        self.processor.resume(&mut self.outputs)?;
+        if !self.processor.has_unfinished_work() {
+            self.checkpoint.finished_offsets = None;
+        }
+        if self.is_commit_due() {
             self.commit().await?;
         }
         Ok(())
@@ -623,6 +651,13 @@ impl<'a> Driver<'a> {
         self.outputs.check_available()?;
         self.account_outputs();
         let has_new_missing_records = self.report_missing_records();
+
+        // Unfinished work that is new stems from the records since the last checkpoint.
+        if !self.processor.has_unfinished_work() {
+            self.checkpoint.finished_offsets = None;
+        } else if self.checkpoint.finished_offsets.is_none() {
+            self.checkpoint.finished_offsets = Some(self.checkpoint.offsets.clone());
+        }
 
         let offsets = self.inputs.positions();
         let has_changed = has_new_missing_records
@@ -714,9 +749,10 @@ impl<'a> Driver<'a> {
     /// Sends the status to the service.
     fn report_progress(&mut self) -> Result<(), JobError> {
         let mut status = self.checkpoint.status.clone();
-        status.partitions = self
-            .inputs
-            .progress(self.context.setup.spec.has_several_topics());
+        status.partitions = self.inputs.progress(
+            self.context.setup.spec.has_several_topics(),
+            self.checkpoint.finished_offsets.as_ref(),
+        );
         if self.is_buffer_full() {
             status.warning = Some(FULL_WARNING.to_owned());
         }

@@ -4,8 +4,11 @@
 //! Each topic has a reader and an [`InputCursor`], which holds the position in each partition. The
 //! caller repeats [`Inputs::poll`], processes records, and calls [`Inputs::advance`]. A poll always
 //! fetches from the cursors, so records that the caller has not advanced past are returned again.
+//!
+//! Some topics can be *tables*, with which the records of the others, the *streams*, are joined. A
+//! poll returns a stream's record only after all that the tables had when it was fetched.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -65,6 +68,13 @@ struct PartitionState {
     is_paused: bool,
 }
 
+/// The two kinds of topic, which are fetched one after the other.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TopicKind {
+    Stream,
+    Table,
+}
+
 /// The readers of a continuous computation, and its position.
 ///
 /// The methods fail if records are gone or a topic is unavailable.
@@ -75,6 +85,8 @@ pub struct Inputs {
     pub(super) topics: BTreeMap<Arc<str>, InputTopic>,
     /// It has an entry for each position of the cursors.
     partitions: BTreeMap<InputPartition, PartitionState>,
+    /// The topics that are read before the others.
+    tables: BTreeSet<String>,
     refresh_due: Instant,
     /// Whether the last poll returned nothing.
     was_idle: bool,
@@ -92,6 +104,7 @@ impl Inputs {
             client: connect(&config).await?,
             topics: BTreeMap::new(),
             partitions: BTreeMap::new(),
+            tables: BTreeSet::new(),
             refresh_due: Instant::now(),
             was_idle: false,
         })
@@ -123,6 +136,11 @@ impl Inputs {
         self.topics
             .insert(Arc::clone(&topic.name), InputTopic { reader, cursor });
         Ok(())
+    }
+
+    /// Sets the tables: the topics that polls read to their end before they return other records.
+    pub fn set_tables(&mut self, tables: BTreeSet<String>) {
+        self.tables = tables;
     }
 
     /// Requests the end offsets of all topics, and starts to read their new partitions.
@@ -170,29 +188,85 @@ impl Inputs {
             let start = topic.cursor.position(input.partition);
             topic.reader.assign(input.partition, start..end);
         }
-        let wait = if self.was_idle {
+        let mut wait = if self.was_idle {
             POLL_WAIT
         } else {
             Duration::ZERO
         };
-        let polls = self
-            .topics
-            .values_mut()
-            .map(|topic| topic.reader.poll_all(wait));
+
+        // Fetch the streams first. The fetch of the tables then has every record that was committed
+        // before a record of the streams.
+        let mut streams = Vec::new();
+        if self.topics.len() > self.tables.len() && self.have_tables_ended(&[]) {
+            streams = self.fetch(TopicKind::Stream, wait).await?;
+            wait = Duration::ZERO;
+        }
+        let mut polled = self.fetch(TopicKind::Table, wait).await?;
+
+        // If the tables have more records than one fetch returns, a later poll fetches the streams
+        // again.
+        if self.have_tables_ended(&polled) {
+            polled.append(&mut streams);
+        }
+        self.was_idle = polled.is_empty();
+        Ok(polled)
+    }
+
+    /// Fetches once from all topics of one kind.
+    async fn fetch(
+        &mut self,
+        kind: TopicKind,
+        wait: Duration,
+    ) -> Result<Vec<PolledChunk>, SourceError> {
+        let mut names = Vec::new();
+        let mut polls = Vec::new();
+        for (name, topic) in &mut self.topics {
+            if self.tables.contains(&**name) == (kind == TopicKind::Table) {
+                names.push(Arc::clone(name));
+                polls.push(topic.reader.poll_all(wait));
+            }
+        }
         let chunks_by_topic = try_join_all(polls).await?;
 
         let mut polled = Vec::new();
-        for (name, chunks) in self.topics.keys().zip(chunks_by_topic) {
+        for (name, chunks) in names.into_iter().zip(chunks_by_topic) {
             for chunk in chunks {
+                let input = InputPartition::new(&name, chunk.partition);
+
+                // The streams wait for a table's end, so it must be newer than the last refresh.
+                if kind == TopicKind::Table
+                    && let Some(end) = self.topics[&name].reader.fetched_end(chunk.partition)
+                    && let Some(state) = self.partitions.get_mut(&input)
+                {
+                    state.last_stable_offset = end;
+                    state.high_watermark = state.high_watermark.max(end);
+                }
+
                 polled.push(PolledChunk {
-                    input: InputPartition::new(name, chunk.partition),
+                    input,
                     records: chunk.records,
                     next_offset: chunk.next_offset,
                 });
             }
         }
-        self.was_idle = polled.is_empty();
         Ok(polled)
+    }
+
+    /// Returns whether the tables have no known records besides those of `fetched`. Paused
+    /// partitions do not count, because they may be waiting for the streams.
+    fn have_tables_ended(&self, fetched: &[PolledChunk]) -> bool {
+        let fetched_ends: BTreeMap<_, _> = fetched
+            .iter()
+            .map(|chunk| (&chunk.input, chunk.next_offset))
+            .collect();
+
+        self.partitions.iter().all(|(input, state)| {
+            if state.is_paused || !self.tables.contains(&*input.topic) {
+                return true;
+            }
+            let fetched_end = fetched_ends.get(input).copied();
+            fetched_end.unwrap_or_else(|| self.position(input)) >= state.last_stable_offset
+        })
     }
 
     /// Notes that all records before `offset` have been processed.
@@ -217,9 +291,12 @@ impl Inputs {
     /// Returns each partition, and whether it has been processed up to its high watermark. If so,
     /// no open transaction holds records back.
     pub fn completion(&self) -> impl Iterator<Item = (&InputPartition, bool)> {
-        self.partitions
-            .iter()
-            .map(|(input, state)| (input, self.position(input) >= state.high_watermark))
+        // After long work without a poll, the high watermarks are too old to tell.
+        let is_known = Instant::now() < self.refresh_due + REFRESH_INTERVAL;
+        self.partitions.iter().map(move |(input, state)| {
+            let is_read = self.position(input) >= state.high_watermark;
+            (input, is_known && is_read)
+        })
     }
 
     /// Returns the partitions that are known to have committed records left.
@@ -262,17 +339,29 @@ impl Inputs {
     }
 
     /// Describes all partitions for a status, with the name and ID of their topic if
-    /// `names_topics`.
-    pub(super) fn progress(&self, names_topics: bool) -> Vec<PartitionProgress> {
+    /// `names_topics`. If there are `finished` offsets, only the records before them count as
+    /// committed.
+    pub(super) fn progress(
+        &self,
+        names_topics: bool,
+        finished: Option<&BTreeMap<String, Offsets>>,
+    ) -> Vec<PartitionProgress> {
         let mut progress = Vec::new();
         for (InputPartition { topic, partition }, state) in &self.partitions {
             let cursor = &self.topics[topic].cursor;
             let position = cursor.position(*partition);
+            let committed_offset = finished.map_or(position, |topics| {
+                let offset = topics
+                    .get(&**topic)
+                    .and_then(|offsets| offsets.get(partition));
+                offset.map_or(state.log_start_offset, |offset| *offset)
+            });
+
             progress.push(PartitionProgress {
                 topic: names_topics.then(|| topic.to_string()),
                 topic_id: names_topics.then(|| cursor.topic_id().to_string()),
                 partition: *partition,
-                committed_offset: position,
+                committed_offset,
                 start_offset: state.log_start_offset,
                 end_offset: state.last_stable_offset.max(position),
             });

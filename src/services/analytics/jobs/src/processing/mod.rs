@@ -20,6 +20,7 @@ mod protocol;
 pub(crate) mod provision;
 pub(crate) mod supervisor;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -70,6 +71,8 @@ pub struct Prepared {
     pub plan: String,
     /// Records for its state topic.
     pub records: Vec<Record>,
+    /// The input topics that a new job reads from their beginning, whatever its `start` is.
+    pub tables: BTreeSet<String>,
 }
 
 /// The settings and clients of a worker.
@@ -122,6 +125,11 @@ pub trait Processor {
         false
     }
 
+    /// Returns the input topics that are read to their end before any record of the others.
+    fn tables(&self) -> BTreeSet<String> {
+        BTreeSet::new()
+    }
+
     /// Applies a record of the state topic. The key `checkpoint` is the driver's.
     fn restore(&mut self, record: &Record) -> Result<(), JobError>;
 
@@ -136,6 +144,17 @@ pub trait Processor {
         records: &[Record],
         outputs: &mut Outputs,
     ) -> Result<Processed, JobError>;
+
+    /// Returns whether earlier records still have work to be done, which may take many commits. The
+    /// processor gets no records meanwhile, and the status counts the earlier ones as lag.
+    fn has_unfinished_work(&self) -> bool {
+        false
+    }
+
+    /// Does a limited part of the unfinished work.
+    fn resume(&mut self, _outputs: &mut Outputs) -> Result<(), JobError> {
+        Ok(())
+    }
 
     /// Reads an external system until `deadline` or until `outputs` is full. It is called before
     /// each commit if the job has no input topics. What precedes an error is committed.

@@ -77,7 +77,7 @@ impl ProcessorType for Views {
         }
         Ok(Prepared {
             plan,
-            records: Vec::new(),
+            ..Prepared::default()
         })
     }
 }
