@@ -206,7 +206,7 @@ impl StateStore {
         Ok(found)
     }
 
-    fn scan_in(
+    pub(crate) fn scan_in(
         &self,
         range: Range<Vec<u8>>,
         is_reverse: bool,

@@ -1,13 +1,22 @@
 //! Aggregates that merge state-based CRDTs (Shapiro et al., "Conflict-free Replicated Data Types",
 //! 2011).
+//!
+//! Both aggregates keep the greatest number for each pair of names. A maximum depends on neither
+//! the order of the records nor their duplicates, which is what makes the result converge.
+//!
+//! | aggregate | names | number |
+//! |---|---|---|
+//! | `crdt_counter` | a replica, and a direction | the replica's total in that direction |
+//! | `crdt_set` | an element, and a tag | 1 if that addition has been removed, and otherwise 0 |
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use datafusion::arrow::array::{Array as _, ArrayRef, AsArray as _};
 use datafusion::arrow::datatypes::DataType::{self, Binary, Boolean, Int64, Utf8};
 use datafusion::arrow::datatypes::Int64Type;
-use datafusion::common::{Result, ScalarValue, exec_datafusion_err};
+use datafusion::common::{Result, ScalarValue, exec_datafusion_err, exec_err};
 use datafusion::logical_expr::{Accumulator, AggregateUDF, Volatility, create_udaf};
 
 use crate::store::{decode, encode};
@@ -18,104 +27,133 @@ const DECREMENTS: &str = "-";
 /// Returns `crdt_counter(replica, increments, decrements)` and
 /// `crdt_set(element, tag, is_removed)`.
 pub(super) fn all() -> [AggregateUDF; 2] {
-    let define = |name, parameters, result: DataType| {
-        let is_set = result.is_nested();
-        create_udaf(
-            name,
-            parameters,
-            Arc::new(result),
-            Volatility::Immutable,
-            Arc::new(move |_| {
-                Ok(Box::new(Maxima {
-                    is_set,
-                    ..Maxima::default()
-                }))
-            }),
-            Arc::new(vec![Binary]),
-        )
-    };
+    let elements = DataType::new_list(Utf8, true);
     [
-        define("crdt_counter", vec![Utf8, Int64, Int64], Int64),
-        define(
-            "crdt_set",
-            vec![Utf8, Utf8, Boolean],
-            DataType::new_list(Utf8, true),
-        ),
+        define(Crdt::Counter, "crdt_counter", [Utf8, Int64, Int64], Int64),
+        define(Crdt::Set, "crdt_set", [Utf8, Utf8, Boolean], elements),
     ]
 }
 
-/// The greatest number for each pair of names, which depends on neither order nor duplicates. A
-/// counter has the total of each replica and direction. A set has 1 for each element and tag that
-/// was removed, and otherwise 0.
-#[derive(Debug, Default)]
+fn define(crdt: Crdt, name: &str, parameters: [DataType; 3], result: DataType) -> AggregateUDF {
+    create_udaf(
+        name,
+        parameters.into(),
+        Arc::new(result),
+        Volatility::Immutable,
+        Arc::new(move |_| {
+            Ok(Box::new(Maxima {
+                crdt,
+                entries: BTreeMap::new(),
+                bytes: 0,
+            }))
+        }),
+        Arc::new(vec![Binary]),
+    )
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Crdt {
+    /// A PN-counter.
+    Counter,
+    /// An observed-remove set.
+    Set,
+}
+
+/// The greatest number for each pair of names.
+#[derive(Debug)]
 struct Maxima {
-    is_set: bool,
+    crdt: Crdt,
     entries: BTreeMap<(String, String), i64>,
+    /// The memory of the entries.
     bytes: usize,
 }
 
 impl Maxima {
     fn raise(&mut self, name: &str, part: &str, value: i64) {
-        let entry = self
-            .entries
-            .entry((name.to_owned(), part.to_owned()))
-            .or_insert_with(|| {
+        match self.entries.entry((name.to_owned(), part.to_owned())) {
+            Entry::Occupied(mut entry) => {
+                let greatest = entry.get_mut();
+                *greatest = value.max(*greatest);
+            }
+            Entry::Vacant(entry) => {
                 self.bytes += size_of::<(String, String, i64)>() + name.len() + part.len();
-                value
-            });
-        *entry = value.max(*entry);
+                entry.insert(value);
+            }
+        }
+    }
+
+    fn update_counter(&mut self, columns: &[ArrayRef]) {
+        let replicas = columns[0].as_string::<i32>();
+        for (direction, totals) in [(INCREMENTS, &columns[1]), (DECREMENTS, &columns[2])] {
+            for (replica, total) in replicas.iter().zip(totals.as_primitive::<Int64Type>()) {
+                if let (Some(replica), Some(total)) = (replica, total) {
+                    self.raise(replica, direction, total);
+                }
+            }
+        }
+    }
+
+    fn update_set(&mut self, columns: &[ArrayRef]) -> Result<()> {
+        let tags = columns[1].as_string::<i32>();
+        let removals = columns[2].as_boolean();
+        for (row, element) in columns[0].as_string::<i32>().iter().enumerate() {
+            let Some(element) = element else {
+                continue;
+            };
+            if tags.is_null(row) {
+                return exec_err!("crdt_set needs a tag for each element");
+            }
+
+            let is_removed = removals.is_valid(row) && removals.value(row);
+            self.raise(element, tags.value(row), is_removed.into());
+        }
+        Ok(())
+    }
+
+    fn counter_value(&self) -> Result<ScalarValue> {
+        let mut value = 0;
+        for ((_, direction), total) in &self.entries {
+            if direction == INCREMENTS {
+                value += i128::from(*total);
+            } else {
+                value -= i128::from(*total);
+            }
+        }
+
+        match i64::try_from(value) {
+            Ok(value) => Ok(value.into()),
+            Err(_) => exec_err!("bigint out of range"),
+        }
+    }
+
+    /// Returns the elements that have an addition which has not been removed.
+    fn set_value(&self) -> ScalarValue {
+        let mut present = BTreeSet::new();
+        for ((element, _), is_removed) in &self.entries {
+            if *is_removed == 0 {
+                present.insert(element.as_str());
+            }
+        }
+
+        let elements = Vec::from_iter(present.into_iter().map(ScalarValue::from));
+        ScalarValue::List(ScalarValue::new_list_nullable(&elements, &Utf8))
     }
 }
 
 impl Accumulator for Maxima {
     fn update_batch(&mut self, columns: &[ArrayRef]) -> Result<()> {
-        for (row, name) in columns[0].as_string::<i32>().iter().enumerate() {
-            let Some(name) = name else { continue };
-            if !self.is_set {
-                for (part, totals) in [INCREMENTS, DECREMENTS]
-                    .into_iter()
-                    .zip(&columns[1..])
-                    .filter(|(_, totals)| totals.is_valid(row))
-                {
-                    self.raise(name, part, totals.as_primitive::<Int64Type>().value(row));
-                }
-            } else if columns[1].is_valid(row) {
-                let is_removed = columns[2].is_valid(row) && columns[2].as_boolean().value(row);
-                self.raise(
-                    name,
-                    columns[1].as_string::<i32>().value(row),
-                    is_removed.into(),
-                );
-            } else {
-                return Err(exec_datafusion_err!(
-                    "crdt_set needs a tag for each element"
-                ));
-            }
+        match self.crdt {
+            Crdt::Counter => self.update_counter(columns),
+            Crdt::Set => self.update_set(columns)?,
         }
         Ok(())
     }
 
     fn evaluate(&mut self) -> Result<ScalarValue> {
-        if self.is_set {
-            let present = BTreeSet::from_iter(
-                self.entries
-                    .iter()
-                    .filter(|(_, value)| **value == 0)
-                    .map(|(key, _)| key.0.as_str()),
-            );
-            return Ok(ScalarValue::List(ScalarValue::new_list_nullable(
-                &Vec::from_iter(present.into_iter().map(Into::into)),
-                &Utf8,
-            )));
+        match self.crdt {
+            Crdt::Counter => self.counter_value(),
+            Crdt::Set => Ok(self.set_value()),
         }
-        let total: i128 = self
-            .entries
-            .iter()
-            .map(|(key, total)| i128::from(*total) * if key.1 == INCREMENTS { 1 } else { -1 })
-            .sum();
-        Ok(i64::try_from(total)
-            .map_err(|_| exec_datafusion_err!("bigint out of range"))?
-            .into())
     }
 
     fn size(&self) -> usize {

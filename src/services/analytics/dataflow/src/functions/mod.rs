@@ -2,6 +2,7 @@
 
 mod crdt;
 pub(crate) mod fold;
+pub(crate) mod percentile;
 pub(crate) mod windows;
 
 use datafusion::arrow::datatypes::{DataType, TimeUnit};
@@ -22,7 +23,7 @@ pub fn register(context: &SessionContext) {
     for function in windows::all() {
         context.register_udf(function);
     }
-    for function in crdt::all() {
+    for function in crdt::all().into_iter().chain(percentile::all()) {
         context.register_udaf(function);
     }
     for fold in Fold::ALL {

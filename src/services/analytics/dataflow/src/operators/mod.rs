@@ -2,7 +2,6 @@
 
 pub(crate) mod accumulator;
 pub(crate) mod aggregate;
-mod exact_sum;
 pub(crate) mod failed_rows;
 pub(crate) mod join;
 pub(crate) mod over_window;
