@@ -90,8 +90,8 @@ def test_limit_on_a_sorted_subquery(queries, oracle):
 
 def test_outer_join_never_loses_its_shared_column(queries, oracle):
     assert_matches(queries, oracle, "SELECT n FROM t LEFT JOIN (SELECT 1 n) a USING (n)")
+    assert_matches(queries, oracle, "SELECT * FROM (SELECT n FROM t) t LEFT JOIN (SELECT 2 m, 1 n) a USING (n)")
     for sql in (
-        "SELECT * FROM t LEFT JOIN u a USING (n)",
         "SELECT n FROM (u NATURAL RIGHT JOIN t)",
         "SELECT n FROM u FULL JOIN t USING (n)",
     ):

@@ -428,8 +428,9 @@ impl QueryPlanner {
 /// plan.
 pub(crate) async fn plan_rewritten(
     context: &SessionContext,
-    statement: Box<Statement>,
+    mut statement: Box<Statement>,
 ) -> QueryResult<LogicalPlan> {
+    Box::pin(dialect::expand_wildcards(context, &mut statement)).await?;
     let plan = context
         .state()
         .statement_to_plan(DataFusionStatement::Statement(statement))

@@ -107,16 +107,19 @@ impl Visitor for UnsupportedClauses {
     fn pre_visit_select(&mut self, select: &Select) -> ControlFlow<String> {
         use JoinConstraint::{Natural, Using};
         use JoinOperator::{FullOuter, Left, LeftOuter, Right, RightOuter};
-        let has_wildcard = select
-            .projection
-            .iter()
-            .any(|item| matches!(item, SelectItem::Wildcard(_)));
+
+        // The dialect replaces a plain `*` with the right columns.
+        let has_wildcard = select.projection.iter().any(
+            |item| matches!(item, SelectItem::Wildcard(options) if *options != Default::default()),
+        );
 
         let mut pending: Vec<_> = select.from.iter().collect();
         while let Some(from) = pending.pop() {
             for join in &from.joins {
                 let (constraint, clause) = match &join.join_operator {
-                    Left(on) | LeftOuter(on) if has_wildcard => (on, "SELECT * from a left join"),
+                    Left(on) | LeftOuter(on) if has_wildcard => {
+                        (on, "* with options, from a left join")
+                    }
                     Right(on) | RightOuter(on) | FullOuter(on) => (on, "a right or full join"),
                     _ => continue,
                 };

@@ -57,36 +57,7 @@ fn remove(arguments: &[Value]) -> Result<Option<Array>> {
     Ok(Some(kept.into()))
 }
 
-/// Interpolates linearly between the doubles of an array, as `percentile_cont` does.
-fn percentile(values: Rc<[Value]>, fraction: f64) -> Result<Option<f64>> {
-    if !(0.0..=1.0).contains(&fraction) {
-        return exec_err!("percentile value {fraction} is not between 0 and 1");
-    }
-
-    let mut values = Vec::from_iter(values.iter().filter_map(|value| match value {
-        Value::Float(number) => Some(*number),
-        _ => None,
-    }));
-    if values.is_empty() {
-        return Ok(None);
-    }
-    values.sort_unstable_by(f64::total_cmp);
-
-    let position = fraction * (values.len() - 1) as f64;
-    let low = values[position as usize];
-    let high = values[position.ceil() as usize];
-
-    // The difference of two equal infinities would be NaN.
-    if low == high {
-        return Ok(Some(low));
-    }
-    Ok(Some(low + position.fract() * (high - low)))
-}
-
 pub(super) fn define(functions: &mut Functions) {
-    // `percentile_cont(f) WITHIN GROUP (ORDER BY x)` is planned as `#percentile(array_agg(x), f)`.
-    functions.add("#percentile", percentile);
-
     // Contains, is contained in, and overlaps.
     functions.add("@>", |a: Array, b: Array| {
         count_contained(&b, &a).map(|count| count == b.len())

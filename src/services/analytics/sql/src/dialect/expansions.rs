@@ -21,7 +21,8 @@ use datafusion::sql::sqlparser::ast::{
     TypedString, UnaryOperator, visit_expressions_mut,
 };
 
-use super::syntax::{call, function_name, normalized, operands, template};
+use super::conversions::{AGGREGATED, ORDERED};
+use super::syntax::{call, function_call, function_name, normalized, operands, template};
 
 /// The alias under which this dialect registers DataFusion's `generate_series`, which returns a
 /// series as an array.
@@ -221,6 +222,41 @@ fn is_whole_value(expr: &Expr) -> bool {
     name.is_some_and(|name| normalized(name) == "_value")
 }
 
+/// Turns `name(fraction) WITHIN GROUP (ORDER BY key)` into `name(key, fraction, is_descending)`,
+/// and an array of fractions into an array of such calls.
+fn percentile(function: &Function, name: &str, fraction: &Expr, key: &OrderByExpr) -> Expr {
+    if let Expr::Array(fractions) = fraction
+        && !fractions.elem.is_empty()
+    {
+        let mut results = fractions.clone();
+        for element in &mut results.elem {
+            *element = percentile(function, name, element, key);
+        }
+
+        // Without rows the result is null, and not an array of nulls.
+        let first = results.elem[0].clone();
+        return template(
+            "CASE WHEN $1 IS NOT NULL THEN $2 END",
+            [&first, &Expr::Array(results)],
+        );
+    }
+
+    let is_descending = key.options.asc == Some(false);
+    let aggregate = |value: Expr| {
+        let direction = template(if is_descending { "true" } else { "false" }, []);
+        Expr::Function(Function {
+            filter: function.filter.clone(),
+            over: function.over.clone(),
+            ..function_call(name, [value, fraction.clone(), direction])
+        })
+    };
+    if name == "percentile_disc" {
+        call(AGGREGATED, [aggregate(call(ORDERED, [key.expr.clone()]))])
+    } else {
+        aggregate(template("$1::float8", [&key.expr]))
+    }
+}
+
 /// Returns the definition of a function call, or `None` if the call stays. A call that stays may
 /// still have its arguments changed in place.
 fn expand_call(function: &mut Function) -> Option<Expr> {
@@ -272,19 +308,11 @@ fn expand_call(function: &mut Function) -> Option<Expr> {
         **operand = call("to_json", [operand.clone()]);
     }
 
-    // Compute `percentile_cont` from an array of the values, because DataFusion interpolates with
-    // only six digits.
-    if let ("percentile_cont", [fraction], [key]) =
+    if let ("percentile_cont" | "percentile_disc" | "quantile_cont", [fraction], [key]) =
         (name.as_str(), &operands[..], &function.within_group[..])
     {
-        let values = Function {
-            filter: function.filter.clone(),
-            over: function.over.clone(),
-            ..super::syntax::function_call("array_agg", [template("$1::float8", [&key.expr])])
-        };
-        let is_descending = key.options.asc == Some(false);
-        let fraction = template(if is_descending { "1 - $1" } else { "$1" }, [&**fraction]);
-        return Some(call("#percentile", [Expr::Function(values), fraction]));
+        let fraction = Expr::clone(fraction);
+        return Some(percentile(function, &name, &fraction, key));
     }
 
     // `crdt_register` is a last-writer-wins register: it returns the value with the latest time.

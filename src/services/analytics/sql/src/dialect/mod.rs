@@ -4,6 +4,7 @@
 //!
 //! 1. [`rewrite_statement`] changes the syntax tree. `clauses`, `names` and `expansions` replace
 //!    SQL with other SQL, and `syntax` turns casts and special forms into function calls.
+//!    [`expand_wildcards`] then lists the columns of `SELECT *` from a join with `USING`.
 //! 2. While DataFusion plans the statement, `operators` turns operators and subscripts into
 //!    function calls.
 //! 3. [`rewrite_plan`] changes the plan. `coercion` makes the operands of comparisons agree, and
@@ -33,6 +34,7 @@ mod numbers;
 mod operators;
 mod parameters;
 mod pattern;
+mod power;
 mod sliding;
 mod strings;
 mod subqueries;
@@ -42,6 +44,7 @@ mod tests;
 mod time_patterns;
 mod times;
 mod value;
+mod wildcards;
 
 use std::sync::Arc;
 
@@ -61,6 +64,7 @@ pub(crate) use self::parameters::infer_parameter_types;
 pub(crate) use self::syntax::{call, normalized, operands, template};
 pub(crate) use self::times::WINDOW_LENGTH;
 pub(crate) use self::value::{Json, NUMERIC, Text, Type, Value};
+pub(crate) use self::wildcards::expand_wildcards;
 
 /// Returns `state` with this dialect's functions, operators and types.
 pub(crate) fn install(state: SessionState) -> SessionState {

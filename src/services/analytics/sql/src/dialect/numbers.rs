@@ -10,6 +10,7 @@ use datafusion::common::{Result, exec_err};
 
 use super::cast::parse_numeric;
 use super::function::Functions;
+use super::power::power;
 use super::value::{FREE_SCALE, Text, Type, out_of_range};
 
 /// The most digits before or after the point to which a number can be rounded.
@@ -226,6 +227,7 @@ pub(super) fn define(functions: &mut Functions) {
 
     for name in ["^", "power", "pow"] {
         functions.add(name, |a: f64, b: f64| finite(a.powf(b), &[a, b]));
+        functions.add(name, |a: BigDecimal, b: BigDecimal| power(&a, &b));
     }
     functions.add("sqrt", |a: f64| {
         if a < 0.0 {

@@ -269,3 +269,44 @@ async fn aggregates() {
     ])
     .await;
 }
+
+/// 9.3 "Mathematical Functions and Operators".
+#[tokio::test]
+#[rustfmt::skip]
+async fn raises_numerics_to_powers_exactly() {
+    assert_results(&[
+        ("pow(1.1, 2), power(0.1, 3), 1.5 ^ 2, pow(-1.1, 3)", "1.21|0.001|2.25|-1.331"),
+        ("pow(3::numeric, 39), pow(2.0, -2), pow(0.0, 0), pow(0.0, 2.5)", "4052555153018976267|0.25|1|0"),
+        ("pow(2, 0.5), pow(6.25, 1.5)", "1.414213562373095049|15.625"),
+        ("pow(1.05, 30), pow(0.5, 1000000000000)", "4.321942375150662009|0"),
+        ("pow(1.0, 1e19), pow(-1.0, 1e19 + 1)", "1|-1"),
+        ("pow(2, 100), pow(1.1::float8, 2)", "1.2676506002282294e+30|1.2100000000000002"),
+    ])
+    .await;
+    assert_errors(&[
+        ("pow(0.0, -1)", "zero raised to a negative power"),
+        ("pow(-2.0, 0.5)", "negative number raised to a non-integer power"),
+        ("pow(10.0, 1000000000000)", "cast its base to double precision"),
+    ])
+    .await;
+}
+
+/// 9.21 "Aggregate Functions", the ordered-set functions.
+#[tokio::test]
+#[rustfmt::skip]
+async fn computes_percentiles() {
+    let cases = [
+        ("percentile_disc(0.5) WITHIN GROUP (ORDER BY x)", "2"),
+        ("percentile_disc(0.5) WITHIN GROUP (ORDER BY x DESC)", "3"),
+        ("percentile_disc(0) WITHIN GROUP (ORDER BY x::text)", "1"),
+        ("percentile_disc(1) WITHIN GROUP (ORDER BY x * interval '1 minute')", "00:10:00"),
+        ("percentile_cont(ARRAY[0.5, 1]) WITHIN GROUP (ORDER BY x)", "{2.5,10}"),
+        ("percentile_cont(ARRAY[0.5]) WITHIN GROUP (ORDER BY x) FILTER (WHERE x < 0)", "NULL"),
+        ("percentile_cont(x, 0.5) OVER (ORDER BY x ROWS 1 PRECEDING)", "1; 1.5; 2.5; 6.5; 10"),
+    ];
+    for (call, expected) in cases {
+        let sql = format!("SELECT {call} FROM (VALUES (1), (2), (3), (10), (NULL)) t(x)");
+        assert_results(&[(&sql, expected)]).await;
+    }
+    assert_errors(&[("percentile_disc(2) WITHIN GROUP (ORDER BY 1)", "not between 0 and 1")]).await;
+}

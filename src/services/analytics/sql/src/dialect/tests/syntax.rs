@@ -160,7 +160,7 @@ async fn rejects_invalid_and_unsupported_queries() {
         ("SELECT * FROM generate_series(1, 2) WITH ORDINALITY", "not supported: WITH ORDINALITY"),
         ("SELECT x FROM a RIGHT JOIN b USING (x)", "USING or NATURAL"),
         ("SELECT x FROM (a NATURAL FULL JOIN b)", "USING or NATURAL"),
-        ("SELECT * FROM a LEFT JOIN b USING (x)", "USING or NATURAL"),
+        ("SELECT * EXCLUDE (y) FROM a LEFT JOIN b USING (x)", "USING or NATURAL"),
         (
             "SELECT sum(x) OVER (ORDER BY x RANGE BETWEEN 2 PRECEDING AND 1 PRECEDING) FROM (VALUES (1)) t(x)",
             "bounded RANGE frame",
@@ -191,5 +191,29 @@ async fn names_output_columns() {
         let fields = plan.schema().fields();
         let names = Vec::from_iter(fields.iter().map(|field| output_name(field.name())));
         assert_eq!(names, expected, "{items}");
+    }
+}
+
+/// 7.2.1.1 "Joined Tables".
+#[tokio::test]
+#[rustfmt::skip]
+async fn lists_the_shared_columns_of_a_join_first() {
+    let tables = "WITH z(p, k, j) AS (VALUES ('p', 1, 2)), b(j, q, k) AS (VALUES (2, 'q', 1)), \
+                  c(r, k) AS (VALUES ('r', 1)), d(s, k) AS (VALUES ('s', 9))";
+    let cases = [
+        ("SELECT * FROM z JOIN b USING (j, k)", "2|1|p|q"),
+        ("SELECT * FROM z JOIN b USING (k)", "1|p|2|2|q"),
+        ("SELECT * FROM z NATURAL JOIN b", "1|2|p|q"),
+        ("SELECT * FROM z LEFT JOIN d USING (k)", "1|p|2|NULL"),
+        ("SELECT * FROM z JOIN c USING (k) LEFT JOIN d USING (k)", "1|p|2|r|NULL"),
+        ("SELECT * FROM d, z JOIN c USING (k)", "s|9|1|p|2|r"),
+        ("SELECT * FROM d JOIN (z JOIN c USING (k)) ON true", "s|9|1|p|2|r"),
+        ("SELECT c.*, 0 FROM z JOIN c USING (k)", "r|1|0"),
+        ("SELECT a FROM (SELECT * FROM z JOIN c USING (k)) t(a, e, f, g)", "1"),
+        ("SELECT * FROM (SELECT * FROM z JOIN c USING (k)) t JOIN b USING (j)", "2|1|p|r|q|1"),
+        ("SELECT * FROM c JOIN z USING (k) UNION ALL SELECT 0, 'a', 'b', 3 ORDER BY 1", "0|a|b|3; 1|r|p|2"),
+    ];
+    for (sql, expected) in cases {
+        assert_results(&[(&format!("{tables} {sql}"), expected)]).await;
     }
 }
