@@ -1,20 +1,28 @@
 //! Incremental execution of DataFusion plans (docs/decisions/processing.md).
 //!
 //! The `compiler` turns a logical plan into `operators`, which pass on [`Changes`]: rows with
-//! weights. All their state is in one [`StateStore`]. A `watermark` decides only when state is
-//! dropped; results never wait for it. [`functions`] has the SQL functions that views and batch
-//! queries share.
+//! weights. All their state is in one [`StateStore`]. A [`Dataflow`] runs them, and gives each the
+//! `watermark` of the `event_time` that it uses. The watermark decides when state is dropped, and
+//! with `EMIT ON WINDOW CLOSE` when results appear. [`functions`] has the SQL functions that views
+//! and batch queries share.
 //!
 //! **Invariant:** the sum of all emitted changes is the plan's result over the records of all
-//! successful steps. A step that fails changes nothing. The exception is [`failed_rows`].
+//! successful steps, once the dataflow has no work left. A step that fails changes nothing. The
+//! exceptions are [`failed_rows`], windows that are awaited or were closed, and state with a TTL.
 //!
 //! ```no_run
 //! # use tailwater_dataflow::*;
-//! # fn run(mut dataflow: Dataflow, input: Input<'_>) -> Result<()> {
+//! # fn run(mut dataflow: Dataflow, input: Input<'_>, now_us: i64) -> Result<()> {
+//! let print = |_: &mut StateStore, changes: Changes| Ok(println!("{:?}", changes.weights));
 //! let mut store = StateStore::in_memory()?;
-//! for input in [None, Some(input)] {
-//!     dataflow.step(&mut store, input, |_, changes| Ok(println!("{:?}", changes.weights)))?;
+//!
+//! dataflow.start(&mut store, now_us, print)?;
+//! while dataflow.has_work() {
+//!     dataflow.work(&mut store, print)?;
 //! }
+//! dataflow.step(&mut store, input, print)?;
+//!
+//! dataflow.save(&mut store)?;
 //! store.commit()
 //! # }
 //! ```
@@ -24,9 +32,18 @@ mod compiler;
 mod dataflow;
 mod encoding;
 mod error;
+mod event_time;
+mod explain;
 pub mod functions;
+mod layout;
+mod node;
 mod operators;
+mod progress;
 mod store;
+#[cfg(test)]
+mod testing;
+#[cfg(test)]
+mod tests;
 mod watermark;
 
 pub use changes::Changes;
@@ -36,4 +53,4 @@ pub use encoding::RowCodec;
 pub use error::{DataflowError, Result};
 pub use operators::failed_rows::failed_rows;
 pub use store::{StateReader, StateStore};
-pub use watermark::{PartitionId, WatermarkPolicy};
+pub use watermark::{InputProgress, PartitionId, WatermarkPolicy};

@@ -6,8 +6,7 @@ use datafusion::common::{DFSchema, ScalarValue};
 use datafusion::logical_expr::utils::split_conjunction;
 use datafusion::logical_expr::{BinaryExpr, Expr, ExprSchemable as _, Operator, Projection};
 
-use crate::functions::windows;
-use crate::operators::aggregate::WindowBound;
+const DAY_US: i64 = 86_400_000_000;
 
 pub(super) fn unaliased(expr: &Expr) -> &Expr {
     match expr {
@@ -21,63 +20,60 @@ pub(super) fn column(expr: &Expr, schema: &DFSchema) -> Option<usize> {
     schema.maybe_index_of_column(unaliased(expr).try_as_col()?)
 }
 
-/// Expresses a predicate on a projection's output in terms of its input.
-pub(super) fn inline(predicate: &Expr, projection: &Projection) -> crate::Result<Expr> {
-    let inlined = predicate.clone().transform_up(|expr| {
-        Ok(
-            match expr
-                .try_as_col()
-                .and_then(|column| projection.schema.maybe_index_of_column(column))
-            {
-                Some(index) => Transformed::yes(unaliased(&projection.expr[index]).clone()),
-                None => Transformed::no(expr),
-            },
-        )
-    })?;
-    Ok(inlined.data)
+/// Returns an expression for each column of a schema.
+pub(super) fn columns(schema: &DFSchema) -> Vec<Expr> {
+    schema.columns().into_iter().map(Expr::Column).collect()
 }
 
-fn integer(expr: &Expr) -> Option<i64> {
-    unaliased(expr)
-        .as_literal()?
-        .cast_to(&DataType::Int64)
-        .ok()?
-        .try_into()
-        .ok()
+/// Replaces each column of `schema` with its entry in `exprs`. Returns `None` if the expression has
+/// any other column.
+pub(super) fn substitute(expr: &Expr, schema: &DFSchema, exprs: &[Option<Expr>]) -> Option<Expr> {
+    let mut is_complete = true;
+    let substituted = expr.clone().transform_up(|part| {
+        let Expr::Column(column) = &part else {
+            return Ok(Transformed::no(part));
+        };
+        let index = schema.maybe_index_of_column(column);
+        if let Some(Some(replacement)) = index.and_then(|index| exprs.get(index)) {
+            return Ok(Transformed::yes(unaliased(replacement).clone()));
+        }
+        is_complete = false;
+        Ok(Transformed::no(part))
+    });
+    Some(substituted.ok()?.data).filter(|_| is_complete)
+}
+
+/// Expresses a predicate on a projection's output in terms of its input.
+pub(super) fn inline(predicate: &Expr, projection: &Projection) -> Option<Expr> {
+    let exprs = Vec::from_iter(projection.expr.iter().cloned().map(Some));
+    substitute(predicate, &projection.schema, &exprs)
+}
+
+/// Returns the value of an integer constant.
+pub(super) fn integer(expr: &Expr) -> Option<i64> {
+    let constant = unaliased(expr).as_literal()?;
+    constant.cast_to(&DataType::Int64).ok()?.try_into().ok()
 }
 
 pub(super) fn is_timestamp(expr: &Expr, schema: &DFSchema) -> bool {
     matches!(expr.get_type(schema), Ok(DataType::Timestamp(..)))
 }
 
-/// Returns the bound of a fixed-size window that an expression computes.
-pub(super) fn window_bound(expr: &Expr) -> Option<WindowBound> {
-    match unaliased(expr) {
-        Expr::ScalarFunction(call)
-            if [windows::START, windows::STARTS, windows::END].contains(&call.name()) =>
-        {
-            Some(WindowBound {
-                size_us: integer(call.args.last()?)?,
-                is_end: call.name() == windows::END,
-            })
-        }
-        _ => None,
-    }
-}
-
 /// Returns each pair `(a, b)` for which a conjunct implies `a <= b`.
-fn inequalities(predicate: &Expr) -> impl Iterator<Item = (&Expr, &Expr)> {
-    split_conjunction(predicate)
-        .into_iter()
-        .flat_map(|condition| match condition {
-            Expr::BinaryExpr(BinaryExpr { left, op, right }) => match op {
-                Operator::Lt | Operator::LtEq => vec![(&**left, &**right)],
-                Operator::Gt | Operator::GtEq => vec![(&**right, &**left)],
-                Operator::Eq => vec![(&**left, &**right), (&**right, &**left)],
-                _ => Vec::new(),
-            },
-            _ => Vec::new(),
-        })
+pub(super) fn inequalities(predicate: &Expr) -> impl Iterator<Item = (&Expr, &Expr)> {
+    let mut pairs = Vec::new();
+    for condition in split_conjunction(predicate) {
+        let Expr::BinaryExpr(BinaryExpr { left, op, right }) = condition else {
+            continue;
+        };
+        if matches!(op, Operator::Lt | Operator::LtEq | Operator::Eq) {
+            pairs.push((&**left, &**right));
+        }
+        if matches!(op, Operator::Gt | Operator::GtEq | Operator::Eq) {
+            pairs.push((&**right, &**left));
+        }
+    }
+    pairs.into_iter()
 }
 
 /// Returns the greatest value that `predicate` allows in an integer column.
@@ -96,50 +92,51 @@ pub(super) fn upper_bound(predicate: &Expr, schema: &DFSchema, position: usize) 
         .min()
 }
 
-/// Splits `time + interval` or `time - interval` into the time and microseconds.
-fn shifted(expr: &Expr) -> (&Expr, i64) {
-    const DAY_US: i64 = 86_400_000_000;
-    if let Expr::ScalarFunction(call) = expr
-        && let (
-            sign @ ("+" | "-"),
-            [
-                time,
-                Expr::Literal(ScalarValue::IntervalMonthDayNano(Some(interval)), _),
-            ],
-        ) = (call.name(), &call.args[..])
+/// Splits `time + interval` or `time - interval` into the time and microseconds. Any other
+/// expression is returned as it is, with 0.
+pub(super) fn shifted(expr: &Expr) -> (&Expr, i64) {
+    // The SQL dialect has functions for these operators, and plain DataFusion has its own.
+    let (time, amount, sign) = match expr {
+        Expr::ScalarFunction(call) => match (call.name(), &call.args[..]) {
+            ("+", [time, amount]) => (time, amount, 1),
+            ("-", [time, amount]) => (time, amount, -1),
+            _ => return (expr, 0),
+        },
+        Expr::BinaryExpr(BinaryExpr { left, op, right }) => match op {
+            Operator::Plus => (&**left, &**right, 1),
+            Operator::Minus => (&**left, &**right, -1),
+            _ => return (expr, 0),
+        },
+        _ => return (expr, 0),
+    };
+
+    if let Expr::Literal(ScalarValue::IntervalMonthDayNano(Some(interval)), _) = amount
         && interval.months == 0
         && let Ok(days) = i16::try_from(interval.days)
     {
         let micros = i64::from(days) * DAY_US + interval.nanoseconds / 1000;
-        return (time, if sign == "+" { micros } else { -micros });
+        return (time, sign * micros);
     }
     (expr, 0)
 }
 
-/// Returns a time of each side of a join, and the least and greatest value of right minus left that
-/// `filter` allows.
-pub(super) fn join_interval<'a>(
-    filter: &'a Expr,
-    sides: [&DFSchema; 2],
-) -> Option<([&'a Expr; 2], i64, i64)> {
-    let is_time_of = |expr: &Expr, side: &DFSchema| {
-        expr.any_column_refs()
-            && expr
-                .column_refs()
-                .iter()
-                .all(|column| side.has_column(column))
-            && is_timestamp(expr, side)
-    };
-    // Each says that `b - a` is at least the distance.
-    let bounds = inequalities(filter).map(|(a, b)| (shifted(a), shifted(b)));
-    let bounds = Vec::from_iter(bounds.map(|(a, b)| (a.0, b.0, a.1 - b.1)));
-    bounds
-        .iter()
-        .filter(|bound| is_time_of(bound.0, sides[0]) && is_time_of(bound.1, sides[1]))
-        .find_map(|&(left, right, low)| {
-            let opposite = bounds
-                .iter()
-                .find(|bound| (bound.0, bound.1) == (right, left))?;
-            Some(([left, right], low, -opposite.2))
-        })
+/// Names the columns on which some keys depend, for a message.
+pub(super) fn describe(keys: &[Expr]) -> String {
+    let mut names = Vec::new();
+    for key in keys {
+        let mut columns = Vec::from_iter(key.column_refs());
+        columns.sort();
+        for column in columns {
+            if !names.contains(&column.name()) {
+                names.push(column.name());
+            }
+        }
+    }
+
+    // The planner's own columns have names that would mean nothing to the user.
+    let is_internal = |name: &&str| name.starts_with("__") || name.contains(['#', '(']);
+    if names.is_empty() || names.iter().any(is_internal) {
+        return "key".to_owned();
+    }
+    names.join(" and ")
 }

@@ -3,6 +3,7 @@
 mod crdt;
 pub(crate) mod fold;
 pub(crate) mod percentile;
+pub(crate) mod sessions;
 pub(crate) mod windows;
 
 use datafusion::arrow::datatypes::{DataType, TimeUnit};
@@ -22,6 +23,9 @@ fn timestamp_type() -> DataType {
 pub fn register(context: &SessionContext) {
     for function in windows::all() {
         context.register_udf(function);
+    }
+    for function in sessions::all() {
+        context.register_udwf(function);
     }
     for function in crdt::all().into_iter().chain(percentile::all()) {
         context.register_udaf(function);

@@ -6,11 +6,11 @@ use datafusion::arrow::datatypes::SchemaRef;
 use datafusion::common::JoinType;
 use datafusion::physical_expr::PhysicalExprRef;
 
-use super::{KeySpace, Operator, Step};
+use super::{Clock, Operator, Step};
 use crate::changes::{EncodedChanges, check_size};
 use crate::encoding::{KeyExprs, time_key};
 use crate::store::{decode, prefixed};
-use crate::{Changes, DataflowError, Result, RowCodec, StateStore};
+use crate::{Changes, DataflowError, Result, RowCodec};
 
 /// One input of a join.
 pub(crate) struct JoinSide {
@@ -141,7 +141,6 @@ impl Join {
         let mut times = vec![Some(0); input.len()];
         if let Some((time, ..)) = &own.interval {
             times = input.times(time)?;
-            step.observe(&times);
             if times.iter().flatten().any(|time| *time < step.watermark) {
                 return Err(DataflowError::Late);
             }
@@ -248,8 +247,7 @@ impl Join {
             };
             let prefix = step.keys.data(&[&[side as u8], key, &time_key(time)]);
             if let Some((_, _, high)) = self.sides[side].interval {
-                step.keys
-                    .set_timer(step.store, time.saturating_add(high), &prefix)?;
+                step.set_timer(Clock::Event, time.saturating_add(high), &prefix)?;
             }
             let key = [&prefix, row].concat();
             let copies = weight
@@ -282,13 +280,12 @@ impl Operator for Join {
         output.consolidate().decode(codec, Vec::new(), step.schema)
     }
 
-    fn expire(&self, store: &mut StateStore, keys: KeySpace, watermark: i64) -> Result<()> {
-        for prefix in keys.take_timers(store, watermark)? {
-            store
-                .keys(prefixed(&prefix))?
-                .into_iter()
-                .try_for_each(|key| store.put(key, None))?;
+    fn on_timers(&self, step: &mut Step<'_>) -> Result<Changes> {
+        while let Some(timer) = step.next_timer()? {
+            if step.take_entries(prefixed(&timer.payload))?.rest.is_some() {
+                step.set_timer(timer.clock, timer.time, &timer.payload)?;
+            }
         }
-        Ok(())
+        Ok(Changes::empty(step.schema))
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use datafusion::physical_expr::PhysicalExprRef;
 use serde::{Deserialize, Serialize};
 
-use super::{KeySpace, Operator, Step};
+use super::{Clock, Operator, Step};
 use crate::changes::{EncodedChanges, check_size};
 use crate::encoding::{Datum, KeyExprs};
 use crate::functions::fold::Fold;
@@ -142,14 +142,13 @@ impl Operator for OverWindow {
         } else {
             Vec::new()
         };
-        step.observe(&times);
         let mut changed = BTreeMap::<_, PartitionChanges>::new();
         for (index, weight) in input.weights.iter().enumerate() {
             let prefix = step.keys.data(&[partitions.get(index)]);
             let position = [&prefix, order.get(index)].concat();
             if let Some(Some(time)) = times.get(index) {
-                step.keys.set_timer(
-                    step.store,
+                step.set_timer(
+                    Clock::Event,
                     *time,
                     &[&position[..], &(prefix.len() as u32).to_be_bytes()].concat(),
                 )?;
@@ -190,8 +189,12 @@ impl Operator for OverWindow {
             .decode(&self.rows, columns.collect::<Result<_>>()?, step.schema)
     }
 
-    fn expire(&self, store: &mut StateStore, keys: KeySpace, watermark: i64) -> Result<()> {
-        let timers = keys.take_timers(store, watermark)?;
+    fn on_timers(&self, step: &mut Step<'_>) -> Result<Changes> {
+        let mut timers = Vec::new();
+        while let Some(timer) = step.next_timer()? {
+            timers.push(timer.payload);
+        }
+        let store = &mut *step.store;
         let mut last_positions = BTreeMap::new();
         for (position, length) in timers.iter().filter_map(|timer| timer.split_last_chunk()) {
             last_positions.insert(&position[..u32::from_be_bytes(*length) as usize], position);
@@ -209,6 +212,6 @@ impl Operator for OverWindow {
                 .into_iter()
                 .try_for_each(|key| store.put(key, None))?;
         }
-        Ok(())
+        Ok(Changes::empty(step.schema))
     }
 }

@@ -88,6 +88,7 @@ pub struct Inputs {
     /// The topics that are read before the others.
     tables: BTreeSet<String>,
     refresh_due: Instant,
+    has_refreshed: bool,
     /// Whether the last poll returned nothing.
     was_idle: bool,
 }
@@ -106,6 +107,7 @@ impl Inputs {
             partitions: BTreeMap::new(),
             tables: BTreeSet::new(),
             refresh_due: Instant::now(),
+            has_refreshed: false,
             was_idle: false,
         })
     }
@@ -166,6 +168,7 @@ impl Inputs {
             }
         }
         self.refresh_due = Instant::now() + REFRESH_INTERVAL;
+        self.has_refreshed = true;
         Ok(())
     }
 
@@ -291,12 +294,17 @@ impl Inputs {
     /// Returns each partition, and whether it has been processed up to its high watermark. If so,
     /// no open transaction holds records back.
     pub fn completion(&self) -> impl Iterator<Item = (&InputPartition, bool)> {
-        // After long work without a poll, the high watermarks are too old to tell.
-        let is_known = Instant::now() < self.refresh_due + REFRESH_INTERVAL;
+        // Before the first poll, or after long work without one, the high watermarks cannot tell.
+        let is_known = self.has_refreshed && Instant::now() < self.refresh_due + REFRESH_INTERVAL;
         self.partitions.iter().map(move |(input, state)| {
             let is_read = self.position(input) >= state.high_watermark;
             (input, is_known && is_read)
         })
+    }
+
+    /// Returns the age of the high watermarks that [`Self::completion`] compares with.
+    pub fn completion_age(&self) -> Duration {
+        (Instant::now() + REFRESH_INTERVAL).saturating_duration_since(self.refresh_due)
     }
 
     /// Returns the partitions that are known to have committed records left.

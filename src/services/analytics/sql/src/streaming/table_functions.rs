@@ -12,7 +12,8 @@
 //! | `#window_start(time, size)` | `time` rounded down to a multiple of `size` |
 //! | `#window_starts(time, slide, size)` | the starts of the windows that contain `time` |
 //! | `#window_end(start, size)` | `start + size` |
-//! | `#session_bound(time, gap)` | the first time of the row's session, in the order of the scan |
+//! | `#session_start(time, gap)`, `#session_end(time, gap)` | the bounds of the row's session |
+//! | `#session_limit(time, gap)` | `time + gap` |
 //! | `#missing_times(previous, time, step)` | an array of the steps between two times |
 
 use std::collections::BTreeSet;
@@ -156,17 +157,9 @@ impl WindowCall {
                 self.length(0)
             )),
             "session" => {
-                // A session's start is found by scanning forwards, and its last time by scanning
-                // backwards.
-                let bound = |direction| {
-                    format!(
-                        r##""#session_bound"({time}, {length}) OVER ({partition} ORDER BY {time} {direction})"##
-                    )
-                };
+                let call = format!("({time}, {length}) OVER ({partition} ORDER BY {time})");
                 format!(
-                    r##"SELECT {columns}, {} AS {START}, "#window_end"({}, {length}) AS {END} FROM {source}"##,
-                    bound("ASC"),
-                    bound("DESC")
+                    r##"SELECT {columns}, "#session_start"{call} AS {START}, "#session_end"{call} AS {END} FROM {source}"##
                 )
             }
             _ => {
@@ -227,7 +220,8 @@ pub(super) fn expand(table: &mut TableFactor, catalog: &TopicCatalog) -> QueryRe
 ///
 /// It removes `window_end` from the groups, and computes it as `max(time) + gap` instead. As a
 /// column, `window_end` would change in every row of a session whenever the session grows, and a
-/// materialized view would have to process all these rows again.
+/// materialized view would have to process all these rows again. The aggregate also tells a view
+/// when the group closes, so it is added even if the query does not use `window_end`.
 pub(super) fn aggregate_session_end(select: &mut Select) -> QueryResult<()> {
     // The query must read a single call of `session`, without filtering its rows.
     let [from] = &mut select.from[..] else {
@@ -246,7 +240,7 @@ pub(super) fn aggregate_session_end(select: &mut Select) -> QueryResult<()> {
         return Ok(());
     }
 
-    // It must group by exactly the session's keys and bounds.
+    // It must group by exactly the session's keys and its start, and may group by its end.
     let Some(mut expected) = call
         .keys
         .iter()
@@ -255,29 +249,31 @@ pub(super) fn aggregate_session_end(select: &mut Select) -> QueryResult<()> {
     else {
         return Ok(());
     };
-    expected.extend([START.to_owned(), END.to_owned()]);
-    let grouped: Option<BTreeSet<_>> = groups.iter().map(column_name).collect();
+    expected.insert(START.to_owned());
+    let is_end = |expr: &Expr| column_name(expr).as_deref() == Some(END);
+    let other_groups = groups.iter().filter(|group| !is_end(group));
+    let grouped: Option<BTreeSet<_>> = other_groups.map(column_name).collect();
     if grouped != Some(expected) || call.time.to_string().contains("window_") {
         return Ok(());
     }
 
     // Remove `window_end` from the groups, and replace each use of it with the aggregate.
+    let is_end_grouped = groups.iter().any(is_end);
     let sql = format!(
-        r##""#window_end"(max(({})::timestamptz), {})"##,
+        r##"max("#session_limit"(({})::timestamptz, {}))"##,
         call.time,
         call.length(0)
     );
     let end = parse_generated(&sql, |parser| parser.parse_expr())?;
-    let is_end = |expr: &Expr| column_name(expr).as_deref() == Some(END);
     let replace = |expr: &mut Expr| {
-        if is_end(expr) {
+        if is_end_grouped && is_end(expr) {
             expr.clone_from(&end);
         }
         ControlFlow::<()>::Continue(())
     };
     groups.retain(|group| !is_end(group));
     for item in &mut select.projection {
-        if matches!(item, SelectItem::UnnamedExpr(expr) if is_end(expr)) {
+        if matches!(item, SelectItem::UnnamedExpr(expr) if is_end_grouped && is_end(expr)) {
             *item = SelectItem::ExprWithAlias {
                 expr: end.clone(),
                 alias: Ident::new(END),
@@ -286,5 +282,12 @@ pub(super) fn aggregate_session_end(select: &mut Select) -> QueryResult<()> {
     }
     let _ = visit_expressions_mut(&mut select.projection, replace);
     let _ = visit_expressions_mut(&mut select.having, replace);
+
+    // Keep the optimizer from removing the aggregate, with a condition that is always true.
+    let mut condition = format!("({sql} IS NULL) = ({START} IS NULL)");
+    if let Some(having) = &select.having {
+        condition += &format!(" AND ({having})");
+    }
+    select.having = Some(parse_generated(&condition, |parser| parser.parse_expr())?);
     Ok(())
 }

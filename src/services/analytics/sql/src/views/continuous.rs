@@ -24,11 +24,11 @@ use tailwater_analytics_api::{Marker, ViewSpec};
 use tailwater_client::Record;
 use tailwater_dataflow::functions::check_constant_operands;
 use tailwater_dataflow::{
-    Changes, Dataflow, DataflowError, Input, PartitionId, PlanContext, Removal, SourceTable,
-    StateStore, WatermarkPolicy,
+    Changes, Dataflow, DataflowError, Input, InputProgress, PartitionId, PlanContext, Removal,
+    SourceTable, StateStore, WatermarkPolicy,
 };
 use tailwater_jobs::{InputPartition, Inputs, Processed};
-use tailwater_service::lock;
+use tailwater_service::{lock, now_ms};
 use tailwater_source::{is_marker, marker_of};
 use tailwater_table::{AppendError, BatchBuilder, ChangeDecoder};
 
@@ -45,6 +45,11 @@ use crate::tables::{RecordSelection, TopicTable};
 const STEP_RECORDS_MAX: usize = 8192;
 /// The start of the store's key for the offset at which a topic's current reload has started.
 const RELOAD_KEY_PREFIX: &str = "unfinished-reload/";
+
+/// Returns the wall clock in Unix microseconds.
+pub(super) fn now_us() -> i64 {
+    now_ms().cast_signed() * 1000
+}
 
 pub(super) fn watermark_policy(spec: &ViewSpec) -> WatermarkPolicy {
     WatermarkPolicy {
@@ -116,6 +121,8 @@ fn source(scan: &TableScan) -> Option<SourceTable> {
         topic: table.topic.name.to_string(),
         is_latest,
         is_view: stored.is_view,
+        ordered_columns: stored.ordered_columns.clone(),
+        grows: stored.grows,
         key,
     })
 }
@@ -184,6 +191,8 @@ impl ContinuousQuery {
                 properties,
                 source,
                 guard: corrections::guard,
+                ttl_us: None,
+                emits_on_close: false,
             },
         )?;
 
@@ -297,6 +306,11 @@ impl ContinuousQuery {
         records: &[Record],
         emit: impl FnOnce(&mut StateStore, Changes) -> tailwater_dataflow::Result<()>,
     ) -> QueryResult<Processed> {
+        if self.dataflow.has_work() {
+            self.dataflow.work(store, emit)?;
+            return Ok(Processed::Records(0));
+        }
+
         match self.decode(input, records)? {
             Decoded::Rows => {}
             Decoded::Marker => return self.apply_marker(store, input, &records[0], emit),
@@ -315,13 +329,13 @@ impl ContinuousQuery {
         let rows = builder.finish();
         let outcome = self.dataflow.step(
             store,
-            Some(Input {
+            Input {
                 partition,
                 records: &records[..count],
                 rows: &rows,
                 removal: None,
                 is_truncate: self.applied_truncate == Some((partition, records[0].offset)),
-            }),
+            },
             emit,
         );
         self.step_records = if outcome.is_ok() {
@@ -412,7 +426,7 @@ impl ContinuousQuery {
             is_truncate: false,
         };
 
-        match self.dataflow.step(store, Some(step), emit) {
+        match self.dataflow.step(store, step, emit) {
             // Keys remain, so examine more of them in the next step.
             Ok(()) if self.dataflow.is_removing => {
                 self.step_records = STEP_RECORDS_MAX.min(2 * keys_max)
@@ -435,23 +449,21 @@ impl ContinuousQuery {
         Ok(false)
     }
 
-    /// Advances the event-time watermarks, and pauses the partitions whose times are too far ahead
-    /// of the others. Returns the number of idle partitions, or `None` if the query uses no
-    /// watermark.
-    pub(super) fn advance(
-        &mut self,
-        store: &mut StateStore,
-        inputs: &mut Inputs,
-        policy: WatermarkPolicy,
-    ) -> QueryResult<Option<usize>> {
+    /// Advances the clocks, which may give the dataflow work, and pauses the partitions whose event
+    /// times are too far ahead of the others.
+    pub(super) fn advance(&mut self, inputs: &mut Inputs, policy: WatermarkPolicy) {
         let lagging = Vec::from_iter(inputs.lagging().map(|input| self.partition(input)));
         let ahead = self.dataflow.partitions_ahead(&lagging, policy);
         inputs.pause(|input| ahead.contains(&self.partition(input)));
 
+        let now_us = now_us();
         let is_read = inputs
             .completion()
-            .map(|(input, is_read)| (self.partition(input), is_read))
-            .collect();
-        Ok(self.dataflow.advance(store, &is_read, policy)?)
+            .map(|(input, is_read)| (self.partition(input), is_read));
+        let progress = InputProgress {
+            is_read: is_read.collect(),
+            checked_us: now_us - inputs.completion_age().as_micros() as i64,
+        };
+        self.dataflow.advance(progress, policy, now_us);
     }
 }

@@ -19,7 +19,7 @@ use tailwater_service::lock;
 use tailwater_source::TopicSnapshot;
 
 use super::ViewPlan;
-use super::continuous::{ContinuousQuery, watermark_policy};
+use super::continuous::{ContinuousQuery, now_us, watermark_policy};
 use crate::error::{ErrorKind, QueryResult};
 use crate::http::ResultWriter;
 use crate::query::{BATCH_ROWS, QueryContext};
@@ -94,7 +94,7 @@ pub(crate) async fn write_changes(
     // A step without input emits the rows that the result has before any record arrives.
     continuous
         .dataflow
-        .step(&mut store, None, |_, changes| writer.write(&changes))?;
+        .start(&mut store, now_us(), |_, changes| writer.write(&changes))?;
 
     while writer.rows_left > 0 {
         for PolledChunk {
@@ -107,11 +107,10 @@ pub(crate) async fn write_changes(
             inputs.advance(&input, next_offset);
         }
 
-        continuous.advance(
-            &mut store,
-            &mut inputs,
-            watermark_policy(&ViewSpec::default()),
-        )?;
+        // Finish what the records have left to do, and then what the passing of time has.
+        finish_work(&mut continuous, &mut store, &mut writer)?;
+        continuous.advance(&mut inputs, watermark_policy(&ViewSpec::default()));
+        finish_work(&mut continuous, &mut store, &mut writer)?;
         store.commit()?;
 
         // Report a result row that cannot be computed, for example because it divides by zero. A
@@ -124,6 +123,26 @@ pub(crate) async fn write_changes(
         }
     }
     writer.result.finish()
+}
+
+/// Does the dataflow's work that needs no input and sends its changes, until the row limit is
+/// reached.
+fn finish_work(
+    continuous: &mut ContinuousQuery,
+    store: &mut StateStore,
+    writer: &mut ChangeWriter<'_>,
+) -> QueryResult<()> {
+    while writer.rows_left > 0 && continuous.dataflow.has_work() {
+        let mut emitted = None;
+        continuous.dataflow.work(store, |_, changes| {
+            emitted = Some(changes);
+            Ok(())
+        })?;
+        if let Some(changes) = &emitted {
+            writer.write(changes)?;
+        }
+    }
+    Ok(())
 }
 
 /// Processes the fetched records of one partition and sends their changes, until the row limit is

@@ -33,6 +33,18 @@ pub(crate) struct StoredTable {
     pub(crate) key: Option<Vec<usize>>,
     /// Whether a view never deletes a row.
     pub(crate) is_append_only: bool,
+    /// Whether a view gains rows for as long as records arrive.
+    #[serde(default)]
+    pub(super) grows: bool,
+    /// The timestamp columns in whose order a view writes its rows.
+    #[serde(default)]
+    pub(super) ordered_columns: Vec<usize>,
+    /// The timestamp column by which a view's rows become final, and leave its store.
+    #[serde(default)]
+    pub(super) closing_column: Option<usize>,
+    /// Whether a view writes each row once, when its window closes.
+    #[serde(default)]
+    pub(super) emits_on_close: bool,
     pub(super) has_key_schema: bool,
     pub(super) has_value_schema: bool,
     /// Whether the decimals of change events are decoded, instead of being left in Base64.
@@ -96,6 +108,10 @@ impl StoredTable {
             is_view: true,
             key: query.dataflow.key.clone(),
             is_append_only: query.dataflow.is_append_only,
+            grows: query.dataflow.grows,
+            ordered_columns: query.dataflow.ordered_columns.clone(),
+            closing_column: query.dataflow.closing_column,
+            emits_on_close: query.dataflow.emits_on_close,
             ..Self::default()
         })
     }

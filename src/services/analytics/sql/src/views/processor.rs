@@ -25,7 +25,7 @@ use tailwater_service::now_ms;
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 
-use super::continuous::{ContinuousQuery, watermark_policy};
+use super::continuous::{ContinuousQuery, now_us, watermark_policy};
 use super::lookup::Lookup;
 use super::rows::RowWriter;
 use super::{StoredTable, ViewPlan, settings};
@@ -198,7 +198,7 @@ impl Processor for View {
         // as a count of 0.
         self.query
             .dataflow
-            .step(&mut self.store, None, |store, changes| {
+            .start(&mut self.store, now_us(), |store, changes| {
                 self.rows.write(store, changes, outputs)
             })
             .map_err(failed)?;
@@ -221,6 +221,19 @@ impl Processor for View {
             })?)
     }
 
+    fn has_unfinished_work(&self) -> bool {
+        self.query.dataflow.has_work()
+    }
+
+    fn resume(&mut self, outputs: &mut Outputs) -> Result<(), JobError> {
+        self.query
+            .dataflow
+            .work(&mut self.store, |store, changes| {
+                self.rows.write(store, changes, outputs)
+            })
+            .map_err(failed)
+    }
+
     fn is_full(&self) -> bool {
         self.store.is_full() || self.rows.is_full()
     }
@@ -231,10 +244,13 @@ impl Processor for View {
         outputs: &mut Outputs,
         status: &mut JobStatus,
     ) -> Result<(), JobError> {
+        self.query.advance(inputs, self.policy);
+        self.query.dataflow.save(&mut self.store).map_err(failed)?;
+
         // Update the job's status. A *failed row* is a row of the result that cannot be computed,
         // for example because it divides by zero.
-        status.idle_partitions = self.query.advance(&mut self.store, inputs, self.policy)?;
-        status.watermark_ms = self.query.dataflow.watermark_ms();
+        status.idle_partitions = self.query.dataflow.idle_partitions();
+        status.watermark_ms = status.watermark_ms.max(self.query.dataflow.watermark_ms());
         status.state_bytes = Some(self.file_bytes());
         status.warning = self
             .query
