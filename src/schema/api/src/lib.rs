@@ -34,5 +34,6 @@ pub use tailwater_schema_format::{
     Incompatibility, Json, RECORD_BYTES_MAX, SCHEMA_BYTES_MAX, SchemaError, ValueType, check_limit,
 };
 pub use wire_format::{
-    RegisteredSchema, SchemaPayload, schema_id_header, split_schema_id, subject_name,
+    RegisteredSchema, SchemaPayload, join_schema_id, schema_id_header, split_schema_id,
+    subject_name,
 };

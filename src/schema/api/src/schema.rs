@@ -257,7 +257,7 @@ impl Schema {
     }
 
     /// Converts a payload to JSON with Avro's logical types applied: a timestamp, for example,
-    /// becomes an ISO 8601 string. [`Schema::encode`] does not accept this form of JSON.
+    /// becomes an ISO 8601 string. [`Schema::encode_logical`] is the inverse.
     ///
     /// # Errors
     /// The payload is malformed, or exceeds a limit.
@@ -265,6 +265,31 @@ impl Schema {
         match self {
             Self::Avro(schema) => schema.decode_logical(payload),
             Self::Protobuf(_) | Self::Json(_) => self.decode(payload, UnionStyle::Plain),
+        }
+    }
+
+    /// Converts the JSON of [`Schema::decode_logical`] back to a payload. For Protobuf, `message`
+    /// is the name of the message, and the default is the first one.
+    ///
+    /// # Errors
+    /// The text is not a value of this schema, or exceeds a limit.
+    pub fn encode_logical(
+        &self,
+        json: &str,
+        message: Option<&str>,
+    ) -> Result<Vec<u8>, SchemaError> {
+        match self {
+            Self::Avro(schema) => schema.encode_logical(json),
+            Self::Protobuf(schema) => schema.encode(json, message),
+            Self::Json(schema) => schema.encode(json),
+        }
+    }
+
+    /// Returns the name of the Protobuf message that a payload has.
+    pub fn message_name(&self, payload: &[u8]) -> Option<String> {
+        match self {
+            Self::Protobuf(schema) => schema.message_name(payload),
+            Self::Avro(_) | Self::Json(_) => None,
         }
     }
 

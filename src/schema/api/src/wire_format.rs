@@ -26,8 +26,13 @@ impl RegisteredSchema {
     /// The text is not a value of this schema, or exceeds a limit.
     pub fn encode(&self, json: &str, options: &EncodeOptions) -> Result<Vec<u8>, SchemaError> {
         let payload = self.schema.encode(json, options)?;
-        Ok([&[MAGIC][..], &self.id.to_be_bytes(), &payload].concat())
+        Ok(join_schema_id(self.id, &payload))
     }
+}
+
+/// Returns a key or value that has a schema id, followed by `payload`.
+pub fn join_schema_id(id: i32, payload: &[u8]) -> Vec<u8> {
+    [&[MAGIC][..], &id.to_be_bytes(), payload].concat()
 }
 
 /// Returns the subject of a topic's keys or values under Confluent's default, `TopicNameStrategy`.

@@ -8,9 +8,12 @@
 //! A union's value is *tagged* if an object names its branch, as in `{"string":"a"}`, and *bare*
 //! if it is only `"a"`.
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use tailwater_schema_format::{Json, SchemaError, check_limit};
 
 use crate::decode::widen;
+use crate::logical::{LogicalType, parse_decimal};
+use crate::number_literals::NumberLiterals;
 use crate::record_error::{RecordError, Segment, check_depth};
 use crate::types::{Kind, Record, Type, TypeId, TypeTable, quote};
 use crate::{AvroSchema, UnionStyle, check_record_size};
@@ -34,28 +37,34 @@ const EXACT_INTEGER_END: f64 = (1u64 << 53) as f64;
 type Result<'a, T = ()> = std::result::Result<T, RecordError<'a>>;
 
 /// Converts JSON text to one value of the schema. `unions` says whether bare union values are
-/// accepted.
+/// accepted, and `is_logical` whether the text has logical types applied and bytes in Base64.
 pub(crate) fn encode(
     schema: &AvroSchema,
     json: &str,
     unions: UnionStyle,
+    is_logical: bool,
 ) -> std::result::Result<Vec<u8>, SchemaError> {
     let value = Json::parse(json)
         .map_err(|error| SchemaError::InvalidRecord(format!("malformed JSON: {error}")))?;
 
-    // Confluent's serializers write a top-level `bytes` value without a length prefix.
-    if let (Kind::Bytes, Json::String(text)) = (&schema.types[schema.root].kind, &value) {
-        return Ok(latin1(text)?);
-    }
+    let logical_numbers = is_logical.then(|| NumberLiterals::find(json, &value));
 
     let mut encoder = Encoder {
         types: &schema.types,
+        logical_numbers: logical_numbers.transpose()?,
         steps: 0,
         steps_max: STEPS_MAX.min(STEPS_BASE + STEPS_PER_BYTE * json.len()),
         out: Vec::new(),
     };
     encoder.value(schema.root, &value, Source::Input(unions), 0)?;
-    Ok(encoder.out)
+
+    // Confluent's serializers write a top-level `bytes` value without its length, a varint.
+    let mut out = encoder.out;
+    if matches!(schema.types[schema.root].kind, Kind::Bytes) {
+        let continued = out.iter().take_while(|byte| **byte >= 0x80).count();
+        out.drain(..=continued);
+    }
+    Ok(out)
 }
 
 /// The origin of a value, which decides how its unions are written.
@@ -88,6 +97,8 @@ struct Candidate<'a> {
 
 struct Encoder<'a> {
     types: &'a TypeTable,
+    /// The numbers of the caller's text, if that has logical types applied.
+    logical_numbers: Option<NumberLiterals<'a>>,
     steps: usize,
     steps_max: usize,
     out: Vec<u8>,
@@ -125,9 +136,63 @@ impl<'a> Encoder<'a> {
                 }
                 self.long(0);
             }
+            _ if self.is_logical(source) => self.logical_scalar(avro_type, value)?,
             _ => self.scalar(avro_type, value)?,
         }
         Ok(check_record_size(self.out.len())?)
+    }
+
+    /// Returns whether values from `source` have logical types applied. Defaults never have.
+    fn is_logical(&self, source: Source) -> bool {
+        self.logical_numbers.is_some() && source != Source::Default
+    }
+
+    /// Encodes a value that may be a decimal, a date, a timestamp, or bytes in Base64.
+    fn logical_scalar(&mut self, avro_type: &Type, value: &Json) -> Result<'a> {
+        let mismatch = |expected: &str| {
+            RecordError::invalid(format!("expected {expected}, found {}", describe(value)))
+        };
+        let bytes = match (LogicalType::of(avro_type), &avro_type.kind, value) {
+            (Some(LogicalType::Decimal { precision, scale }), kind, _) => {
+                let numbers = self.logical_numbers.as_ref();
+                let literal = numbers.and_then(|numbers| numbers.get(value));
+                let mut bytes = literal
+                    .and_then(|literal| parse_decimal(literal, precision, scale))
+                    .ok_or_else(|| mismatch(&format!("decimal({precision},{scale})")))?;
+
+                // Extend the sign to the size of a fixed type.
+                if let Kind::Fixed(size) = *kind {
+                    check_record_size(size)?;
+                    let sign = if bytes[0] >= 0x80 { 0xff } else { 0 };
+                    bytes.splice(..0, vec![sign; size.saturating_sub(bytes.len())]);
+                }
+                bytes
+            }
+            (Some(time), _, Json::String(text)) => {
+                let number = time.parse_time(text);
+                let number = number.ok_or_else(|| mismatch("a date or time in ISO 8601"))?;
+                return self.scalar(avro_type, &Json::Number(number.into()));
+            }
+            (None, Kind::Bytes | Kind::Fixed(_), Json::String(text)) => BASE64_STANDARD
+                .decode(text)
+                .map_err(|_| mismatch("bytes in Base64"))?,
+            _ => return self.scalar(avro_type, value),
+        };
+        self.binary(avro_type, &bytes)
+    }
+
+    /// Encodes a value of the type `bytes`, or of a fixed type.
+    fn binary(&mut self, avro_type: &Type, bytes: &[u8]) -> Result<'a> {
+        match avro_type.kind {
+            Kind::Fixed(size) if bytes.len() != size => {
+                let found = bytes.len();
+                let reason = format!("expected {size} bytes for {avro_type}, found {found}");
+                return Err(RecordError::invalid(reason));
+            }
+            Kind::Fixed(_) => self.out.extend(bytes),
+            _ => self.bytes(bytes),
+        }
+        Ok(())
     }
 
     fn scalar(&mut self, avro_type: &Type, value: &Json) -> Result<'a> {
@@ -151,17 +216,8 @@ impl<'a> Encoder<'a> {
                 .out
                 .extend(double(value).ok_or_else(mismatch)?.to_le_bytes()),
             (Kind::String, Json::String(text)) => self.bytes(text.as_bytes()),
-            (Kind::Bytes, Json::String(text)) => self.bytes(&latin1(text)?),
-            (Kind::Fixed(size), Json::String(text)) => {
-                let bytes = latin1(text)?;
-                if bytes.len() != *size {
-                    let reason = format!(
-                        "expected {size} bytes for {avro_type}, found {}",
-                        bytes.len()
-                    );
-                    return Err(RecordError::invalid(reason));
-                }
-                self.out.extend(bytes);
+            (Kind::Bytes | Kind::Fixed(_), Json::String(text)) => {
+                self.binary(avro_type, &latin1(text)?)?;
             }
             (Kind::Enum(symbols), Json::String(symbol)) => {
                 self.long(*symbols.positions.get(symbol).ok_or_else(mismatch)? as i64);
@@ -270,7 +326,9 @@ impl<'a> Encoder<'a> {
         let mut fits = Vec::new();
         if source != Source::Input(UnionStyle::Tagged) || matches!(value, Json::Null) {
             for (index, &id) in branches.iter().enumerate() {
-                if let Some(fit) = fit(&self.types[id].kind, value) {
+                let branch = &self.types[id];
+                let logical = self.is_logical(source).then(|| logical_fit(branch, value));
+                if let Some(fit) = logical.flatten().or_else(|| fit(&branch.kind, value)) {
                     fits.push((fit, index));
                 }
             }
@@ -364,6 +422,17 @@ impl<'a> Encoder<'a> {
             bits >>= 7;
         }
         self.out.push(bits as u8);
+    }
+}
+
+/// Rates a branch whose logical type has the value's JSON type.
+fn logical_fit(branch: &Type, value: &Json) -> Option<Fit> {
+    match (LogicalType::of(branch)?, value) {
+        (LogicalType::Decimal { .. }, Json::Number(_))
+        | (LogicalType::Date | LogicalType::Timestamp { .. }, Json::String(_)) => {
+            Some(Fit::Converted)
+        }
+        _ => None,
     }
 }
 

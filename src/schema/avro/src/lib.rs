@@ -20,6 +20,7 @@ mod decode;
 mod defaults;
 mod encode;
 mod logical;
+mod number_literals;
 mod parse;
 mod print;
 mod record_error;
@@ -154,7 +155,17 @@ impl AvroSchema {
     /// limit.
     pub fn encode(&self, json: &str, unions: UnionStyle) -> Result<Vec<u8>, SchemaError> {
         check_record_size(json.len())?;
-        encode::encode(self, json, unions)
+        encode::encode(self, json, unions, false)
+    }
+
+    /// Converts the JSON of [`AvroSchema::decode_logical`] back to Avro's binary encoding. A decimal
+    /// is rounded to its scale, half away from zero.
+    ///
+    /// # Errors
+    /// Fails like [`AvroSchema::encode`].
+    pub fn encode_logical(&self, json: &str) -> Result<Vec<u8>, SchemaError> {
+        check_record_size(json.len())?;
+        encode::encode(self, json, UnionStyle::Plain, true)
     }
 
     /// Converts Avro's binary encoding to compact JSON text, with fields in the schema's order.

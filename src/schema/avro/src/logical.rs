@@ -5,8 +5,8 @@
 //! [`value_type`] describes the resulting JSON as a [`ValueType`], from which the analytics service
 //! derives the types of columns.
 
-use jiff::SignedDuration;
-use jiff::civil::{DateTime, datetime};
+use jiff::civil::{Date, DateTime, datetime};
+use jiff::{SignedDuration, Timestamp};
 use tailwater_schema_format::{Json, TypeExpansion, ValueType};
 
 use crate::types::{Kind, Type, TypeId, TypeTable};
@@ -91,6 +91,64 @@ impl LogicalType {
             Self::Decimal { .. } => None,
         }
     }
+
+    /// Returns the underlying value of a date or timestamp in ISO 8601, rounded down to its unit.
+    pub(crate) fn parse_time(self, text: &str) -> Option<i64> {
+        match self {
+            Self::Date => {
+                let midnight = DateTime::from(text.parse::<Date>().ok()?);
+                Some(midnight.duration_since(EPOCH).as_secs() / SECONDS_PER_DAY)
+            }
+            Self::Timestamp { unit, is_local } => {
+                // Parse UTC as a civil time, because `Timestamp` lacks the last day of 9999.
+                let civil = if is_local {
+                    Some(text)
+                } else {
+                    text.strip_suffix('Z')
+                };
+                let elapsed = match civil {
+                    Some(civil) => civil.parse::<DateTime>().ok()?.duration_since(EPOCH),
+                    None => text.parse::<Timestamp>().ok()?.as_duration(),
+                };
+                let units = elapsed.as_nanos().div_euclid(unit(1).as_nanos());
+                units.try_into().ok()
+            }
+            Self::Decimal { .. } => None,
+        }
+    }
+}
+
+/// Converts a JSON number to the shortest big-endian two's complement of its unscaled value, which
+/// is rounded half away from zero. Returns `None` if that has more than `precision` digits.
+pub(crate) fn parse_decimal(literal: &str, precision: u8, scale: u8) -> Option<Vec<u8>> {
+    let (mantissa, exponent) = literal.split_once(['e', 'E']).unwrap_or((literal, "0"));
+    let magnitude = mantissa.trim_start_matches('-');
+    let (whole, fraction) = magnitude.split_once('.').unwrap_or((magnitude, ""));
+
+    // Move the point to the end of the unscaled value, and round by the digit after it.
+    let exponent: i16 = exponent.parse().ok()?;
+    let point = whole.len() as isize + isize::from(exponent) + isize::from(scale);
+    let mut unscaled: i128 = 0;
+    if let Ok(kept) = usize::try_from(point) {
+        let written = whole.bytes().chain(fraction.bytes());
+        let mut digits = written.chain(std::iter::repeat(b'0'));
+        for digit in digits.by_ref().take(kept) {
+            unscaled = unscaled
+                .checked_mul(10)?
+                .checked_add((digit - b'0').into())?;
+        }
+        unscaled = unscaled.checked_add((digits.next()? >= b'5').into())?;
+    }
+    if unscaled >= 10_i128.pow(precision.into()) {
+        return None;
+    }
+    if mantissa.starts_with('-') {
+        unscaled = -unscaled;
+    }
+
+    // Drop the leading bytes that only repeat the sign.
+    let sign_bits = unscaled.leading_zeros().max(unscaled.leading_ones());
+    Some(unscaled.to_be_bytes()[(sign_bits as usize - 1) / 8..].to_vec())
 }
 
 /// Returns a big-endian two's complement decimal as a JSON number, or `None` if it needs more than

@@ -155,6 +155,12 @@ impl ProtobufSchema {
         record::decode(&self.file, payload, FieldNames::Json)
     }
 
+    /// Returns the full name of the message that a payload's indexes select, if they are valid.
+    pub fn message_name(&self, mut payload: &[u8]) -> Option<String> {
+        let message = record::read_indexes(&self.file, &mut payload).ok()?;
+        Some(message.full_name().to_owned())
+    }
+
     /// Returns the type of the message that a payload's indexes select, or without a payload of the
     /// first message.
     pub fn value_type(&self, payload: Option<&[u8]>) -> ValueType {

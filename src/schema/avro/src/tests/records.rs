@@ -144,3 +144,61 @@ fn rejects_malformed_payloads() {
         assert_fails(schema(text).decode(payload, Plain), expected);
     }
 }
+
+#[test]
+fn logical_json_is_encoded_without_loss() {
+    let decimal = r#""logicalType":"decimal","precision":38,"scale":9"#;
+    let bytes_decimal = format!(r#"{{"type":"bytes",{decimal}}}"#);
+    let fixed_decimal = format!(r#"{{"type":"fixed","name":"F","size":17,{decimal}}}"#);
+    let time = |name: &str| format!(r#"{{"type":"long","logicalType":"{name}"}}"#);
+    for (field_type, json) in [
+        (
+            bytes_decimal.clone(),
+            "12345678901234567890123456789.123456789",
+        ),
+        (bytes_decimal.clone(), "0.000000128"),
+        (bytes_decimal, "-0.000000128"),
+        (fixed_decimal, "-1.500000000"),
+        (
+            r#"{"type":"int","logicalType":"date"}"#.to_owned(),
+            r#""1969-12-31""#,
+        ),
+        (time("timestamp-millis"), r#""9999-12-31T23:59:59.999Z""#),
+        (time("timestamp-millis"), "-9223372036854775808"),
+        (
+            time("local-timestamp-micros"),
+            r#""1969-12-31T23:59:59.999999""#,
+        ),
+        (r#""bytes""#.to_owned(), r#""AP8=""#),
+    ] {
+        // Try the type alone, and in a union after a string that looks like numbers.
+        let fields = format!(
+            r#"{{"name":"a","type":"string"}},{{"name":"b","type":["null",{field_type}]}}"#
+        );
+        let nested = format!(r#"{{"a":"1\"2","b":{json}}}"#);
+        for (text, json) in [(&field_type, json), (&super::record("R", &fields), &nested)] {
+            let schema = super::schema(text);
+            let payload = schema.encode_logical(json).expect(json);
+            assert_eq!(schema.decode_logical(&payload).as_deref(), Ok(json));
+        }
+    }
+}
+
+#[test]
+fn logical_decimal_is_rounded_to_its_scale_and_limited_by_its_precision() {
+    let schema =
+        super::schema(r#"{"type":"bytes","logicalType":"decimal","precision":4,"scale":2}"#);
+    for (json, expected) in [
+        ("0.30000000000000004", Some("0.30")),
+        ("-1.005", Some("-1.01")),
+        ("12e-1", Some("1.20")),
+        ("1e-300", Some("0.00")),
+        ("7", Some("7.00")),
+        ("99.995", None),
+        (r#""7""#, None),
+    ] {
+        let payload = schema.encode_logical(json).ok();
+        let decoded = payload.map(|payload| schema.decode_logical(&payload).unwrap());
+        assert_eq!(decoded.as_deref(), expected, "{json}");
+    }
+}
