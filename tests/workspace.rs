@@ -205,7 +205,7 @@ fn edge_site_compiles_no_sql() {
         "datafusion",
         "arrow-schema",
         "tantivy",
-        "wasmi",
+        "wasmtime",
         "tailwater-jobs",
     ] {
         assert!(!compiled.contains(name), "an edge site compiles {name}");

@@ -13,21 +13,25 @@
 
 mod compiler;
 mod error;
+mod fields;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use jaq_core::{Ctx, Vars, data};
-use jaq_json::{Num, read, write};
+use jaq_json::{Map, Num, read, write};
 use serde::de::IgnoredAny;
-use tailwater_client::Record;
+use tailwater_client::{Header, Record};
 
 pub use error::JqError;
+pub use fields::{Field, FieldSet};
 pub use jaq_json::Val;
 
 /// A compiled expression.
 pub struct Program {
     filter: compiler::Filter,
-    variables: Vec<(String, String)>,
+    /// The value of `$ENV`.
+    variables: Val,
+    touched_fields: FieldSet,
 }
 
 impl Program {
@@ -38,24 +42,25 @@ impl Program {
     /// The expression is invalid.
     pub fn new(code: &str, variables: Option<Vec<(String, String)>>) -> Result<Self, JqError> {
         let filter = compiler::compile(code, variables.is_none())?;
-        let variables = match variables {
-            Some(variables) => variables,
-            // Every run converts the variables, so keep the environment only if the expression uses
-            // it.
-            None if code.contains("$ENV") => environment(),
-            None => Vec::new(),
-        };
-        Ok(Self { filter, variables })
+        let variables = variables.unwrap_or_else(environment).into_iter();
+        Ok(Self {
+            filter,
+            variables: object(variables.map(|(name, value)| (name, value.into()))),
+            touched_fields: fields::touched_fields(code),
+        })
+    }
+
+    /// Returns the fields of a record that the expression can read or change. It behaves the same
+    /// for a [`partial_record`] with these fields as for the whole record.
+    #[must_use]
+    pub fn touched_fields(&self) -> FieldSet {
+        self.touched_fields
     }
 
     /// Returns the results for one input. Nothing limits their number, time or memory.
     pub fn run(&self, input: Val) -> impl Iterator<Item = Result<Val, JqError>> {
-        let variables = object(
-            self.variables
-                .iter()
-                .map(|(name, value)| (name.clone(), value.clone().into())),
-        );
-        let context = Ctx::<data::JustLut<Val>>::new(&self.filter.lut, Vars::new([variables]));
+        let variables = Vars::new([self.variables.clone()]);
+        let context = Ctx::<data::JustLut<Val>>::new(&self.filter.lut, variables);
         self.filter.id.run((context, input)).map(|result| {
             result.map_err(|exception| {
                 exception.get_err().map_or_else(
@@ -128,22 +133,77 @@ fn from_bytes(bytes: Option<&Bytes>, parses_json: bool) -> Val {
 /// Returns the input of an expression for a record.
 #[must_use]
 pub fn from_record(topic: &str, partition: i32, record: &Record) -> Val {
+    partial_record(topic, partition, record, FieldSet::ALL)
+}
+
+/// Returns the input of an expression with only some `fields` of a record. If any is left out, the
+/// object also has a member whose key is null, which stands for the rest of the record.
+#[must_use]
+pub fn partial_record(topic: &str, partition: i32, record: &Record, fields: FieldSet) -> Val {
     let number = |value: i64| Val::Num(Num::from_integral(value));
-    let headers = record.headers.iter().map(|header| {
+    let header = |header: &Header| {
         object([
             ("key", from_bytes(Some(&header.key), false)),
             ("value", from_bytes(header.value.as_ref(), false)),
         ])
-    });
-    object([
-        ("topic", topic.to_owned().into()),
-        ("partition", number(partition.into())),
-        ("offset", number(record.offset)),
-        ("timestamp", number(record.timestamp)),
-        ("key", from_bytes(record.key.as_ref(), true)),
-        ("value", from_bytes(record.value.as_ref(), true)),
-        ("headers", headers.collect()),
-    ])
+    };
+
+    let mut members = Map::default();
+    for field in Field::ALL {
+        if !fields.contains(field) {
+            continue;
+        }
+        let value = match field {
+            Field::Topic => topic.to_owned().into(),
+            Field::Partition => number(partition.into()),
+            Field::Offset => number(record.offset),
+            Field::Timestamp => number(record.timestamp),
+            Field::Key => from_bytes(record.key.as_ref(), true),
+            Field::Value => from_bytes(record.value.as_ref(), true),
+            Field::Headers => record.headers.iter().map(header).collect(),
+        };
+        members.insert(Val::utf8_str(field.name()), value);
+    }
+
+    if fields != FieldSet::ALL {
+        members.insert(Val::Null, Val::Null);
+    }
+    Val::obj(members)
+}
+
+/// The members of an object that stands for a record.
+#[derive(Default)]
+pub struct RecordMembers<'a> {
+    values: [Option<&'a Val>; Field::ALL.len()],
+    /// Whether the object stems from a [`partial_record`], and so has all fields that were left out
+    /// of that.
+    pub is_partial: bool,
+}
+
+impl<'a> RecordMembers<'a> {
+    /// Returns the members of `value`, or `None` unless it is an object with only a record's fields.
+    #[must_use]
+    pub fn of(value: &'a Val) -> Option<Self> {
+        let Val::Obj(object) = value else {
+            return None;
+        };
+
+        let mut members = Self::default();
+        for (key, value) in object.iter() {
+            match key {
+                Val::Null => members.is_partial = true,
+                Val::TStr(name) => members.values[Field::named(name)? as usize] = Some(value),
+                _ => return None,
+            }
+        }
+        Some(members)
+    }
+
+    /// Returns a member, if the object has it.
+    #[must_use]
+    pub fn get(&self, field: Field) -> Option<&'a Val> {
+        self.values[field as usize]
+    }
 }
 
 /// Returns a value as compact JSON, which jq extends with `NaN` and `Infinity`.

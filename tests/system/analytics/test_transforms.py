@@ -48,15 +48,18 @@ def errors(broker, topic):
 
 
 def test_templates_run_without_a_cluster(cli, templates):
+    # The larger records have 60 kB and 1 MB.
+    values = [{"email": "a@example.com", "items": [{"id": 1, "name": "x"}] * count} for count in (0, 2500, 42_000)]
     masked = cli.text(
         "transforms",
         "test",
         templates["go"],
-        stdin=b'no JSON\n{"email": "a@example.com"}\n',
+        stdin="\n".join(["no JSON", *map(json.dumps, values)]).encode(),
         status=1,
         says="line 1: .*invalid character",
     )
-    assert json.loads(masked)["value"] == '{"email":"***"}'
+    results = [json.loads(json.loads(line)["value"]) for line in masked.splitlines()]
+    assert results == [value | {"email": "***"} for value in values]
     given = {"key": "k" * 200, "value": None, "headers": [{"key": "h", "value": None}]}
     tagged = json.loads(
         cli.text(

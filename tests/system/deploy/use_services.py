@@ -17,6 +17,7 @@ import psycopg
 import redis
 from proton.utils import BlockingConnection
 
+from system.analytics.modules import copying_module
 from system.gateways.api_clients import PRODUCE, basic, pb, stubs
 from system.harness.cli import BINARY
 from system.harness.tools import run
@@ -113,6 +114,8 @@ class Deployment:
 
     def run_jobs(self, directory):
         self.analytics("transforms", "create", "copy", "--jq", ".", "--input", TOPIC, "--output", "copied")
+        compiled = {"module": copying_module(), "outputs": ["compiled"]}
+        self.http("POST", 8084, "/v1/transforms", {"name": "compiled", "topic": TOPIC, "transform": compiled}).ok(201)
         self.analytics(
             "pipelines", "create", "pipe", "--source", f"{{topics: [{TOPIC}]}}", "--output", "{topic: piped}"
         )
@@ -132,7 +135,7 @@ class Deployment:
                 "1s",
                 "--wait",
             )
-        for table in ("copied", "piped", "counts"):
+        for table in ("copied", "compiled", "piped", "counts"):
             self.wait_for_writers(table)
 
 

@@ -161,7 +161,10 @@ const COLUMNS: [Column; 26] = [
         "diverged tables whose changes are not captured",
     ),
     Column("last_commit", "time of the last commit"),
-    Column("instance", "service instance that runs the job"),
+    Column(
+        "instance",
+        "service instance that runs the job, or each of its tasks",
+    ),
     Column("settings", "object with the keys that `apply` uses"),
     Column(
         "partitions",
@@ -214,11 +217,20 @@ fn row(job: &Job) -> Row {
         json!(source.map(|source| source.diverged_tables)),
         json!(source.map(|source| source.paused_tables)),
         json!(status.last_commit_ms.map(format_time)),
-        json!(job.instance),
+        json!(instances(job)),
         json!(spec.settings()),
         json!(status.partitions),
         json!(source.map(|source| &source.warnings)),
     ]
+}
+
+/// Returns the URL of a job's instance, or those of its tasks with commas between them.
+fn instances(job: &Job) -> Option<String> {
+    if job.task_instances.is_empty() {
+        return job.instance.clone();
+    }
+    let urls = job.task_instances.iter();
+    Some(Vec::from_iter(urls.map(|url| url.as_deref().unwrap_or("-"))).join(","))
 }
 
 impl<O: JobOptions> Jobs<O> {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;
-use tailwater_analytics_api::{JobKind, LOG_KEY_PREFIX, TransformSpec};
+use tailwater_analytics_api::{JobKind, LOG_KEY_PREFIX, OutputSchema, TransformSpec};
 use tailwater_client::{Consumer, OffsetLookup, OffsetQuery, Record, block_on, now_ms};
 use tailwater_schema::RegistryClient;
 use tailwater_terminal::table::Column;
@@ -55,6 +55,7 @@ const RUST_FILES: [(&str, &str); 3] = [
 ];
 /// The project name in the templates, which `init` replaces.
 const PLACEHOLDER: &str = "my_transform";
+const OUTPUT_SCHEMAS: [&str; 3] = ["none", "input", "latest"];
 
 #[derive(Debug, Args, Serialize)]
 pub(crate) struct InputOptions {
@@ -79,6 +80,14 @@ pub(crate) struct ProgramOptions {
     /// variables, and NAME= removes a variable
     #[arg(long, value_name = "NAME=VALUE")]
     env: Option<Vec<String>>,
+    /// Write the keys of --jq without a schema, with the one that they had, or with the latest of
+    /// the output's subject [default: none]
+    #[arg(long, value_name = "SCHEMA", value_parser = OUTPUT_SCHEMAS)]
+    key_schema: Option<String>,
+    /// Write the values of --jq without a schema, with the one that they had, or with the latest
+    /// of the output's subject [default: none]
+    #[arg(long, value_name = "SCHEMA", value_parser = OUTPUT_SCHEMAS)]
+    value_schema: Option<String>,
 }
 
 #[derive(Debug, Args, Serialize)]
@@ -89,6 +98,13 @@ pub(crate) struct TransformOptions {
     #[command(flatten)]
     #[serde(flatten)]
     program: ProgramOptions,
+    /// Most threads on which each task runs the program, up to 8 [default: one for each CPU]
+    #[arg(long, value_name = "COUNT")]
+    threads: Option<usize>,
+    /// Divide the partitions among this many tasks, up to 16, which can run on different instances
+    /// of the service [default: 1]
+    #[arg(long, value_name = "COUNT")]
+    tasks: Option<usize>,
     #[command(flatten)]
     #[serde(flatten)]
     common: CommonOptions,
@@ -217,15 +233,32 @@ fn init(directory: &Path, language: Language) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Converts the value of `--key-schema` or `--value-schema`.
+fn output_schema(name: Option<&str>) -> OutputSchema {
+    match name {
+        Some("input") => OutputSchema::Input,
+        Some("latest") => OutputSchema::Latest,
+        _ => OutputSchema::None,
+    }
+}
+
 impl Test {
     /// Runs the transform on each line of standard input. Fails if the transform rejects any
     /// record.
     fn run(&self, command: &Jobs<TransformOptions>, load: TransformLoader) -> anyhow::Result<()> {
-        let ProgramOptions { jq, outputs, env } = &self.program;
+        let ProgramOptions {
+            jq,
+            outputs,
+            env,
+            key_schema,
+            value_schema,
+        } = &self.program;
         let spec = TransformSpec {
             jq: jq.clone(),
             outputs: outputs.clone().unwrap_or_else(|| vec!["output".to_owned()]),
             env: env.clone().unwrap_or_default(),
+            key_schema: output_schema(key_schema.as_deref()),
+            value_schema: output_schema(value_schema.as_deref()),
             ..TransformSpec::default()
         };
         let module = self

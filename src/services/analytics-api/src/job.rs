@@ -19,7 +19,7 @@ use tailwater_record::Lag;
 
 use crate::{
     CdcSpec, IndexSpec, JobConnector, PipelineOutput, PipelineSource, PipelineSpec, SinkSpec,
-    SourceStatus, TableRules, TransformSpec, ViewSpec,
+    SourceStatus, TASKS_MAX, TableRules, TransformSpec, ViewSpec,
 };
 
 /// The topic with the definitions and statuses of all jobs.
@@ -154,6 +154,15 @@ impl JobSpec {
             JobOutput::View(_) => JobKind::View,
             JobOutput::Cdc(_) => JobKind::Cdc,
             JobOutput::Pipeline(_) => JobKind::Pipeline,
+        }
+    }
+
+    /// Returns the number of the job's tasks. Only a transform can have several.
+    #[must_use]
+    pub fn task_count(&self) -> usize {
+        match &self.output {
+            JobOutput::Transform(transform) => transform.tasks.unwrap_or(1).clamp(1, TASKS_MAX),
+            _ => 1,
         }
     }
 
@@ -392,6 +401,9 @@ pub struct Job {
     pub spec: JobSpec,
     /// The URL of the service instance to which the job is assigned.
     pub instance: Option<String>,
+    /// The same for each task, if the job has several. `instance` is then that of the first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub task_instances: Vec<Option<String>>,
     /// The last reported status, which is up to a few seconds old.
     pub status: JobStatus,
 }

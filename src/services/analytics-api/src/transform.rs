@@ -8,6 +8,10 @@ use serde::{Deserialize, Serialize};
 pub const MODULE_BYTES_MAX: usize = 16 << 20;
 /// The start of the keys of log lines in a transform's state topic.
 pub const LOG_KEY_PREFIX: &str = "log/";
+/// The most threads of one task of a transform.
+pub const THREADS_MAX: usize = 8;
+/// The most tasks of a transform.
+pub const TASKS_MAX: usize = 16;
 
 /// The settings of a transform. It has either `jq` or `wasm`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +31,41 @@ pub struct TransformSpec {
     /// Environment variables, each as `NAME=VALUE`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub env: Vec<String>,
+    /// The schema with which a jq expression's keys are written.
+    #[serde(skip_serializing_if = "OutputSchema::is_none")]
+    pub key_schema: OutputSchema,
+    /// The schema with which a jq expression's values are written.
+    #[serde(skip_serializing_if = "OutputSchema::is_none")]
+    pub value_schema: OutputSchema,
+    /// The most threads on which a task runs the program, up to [`THREADS_MAX`]. The default is one
+    /// for each CPU.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub threads: Option<usize>,
+    /// The number of *tasks* among which the input partitions are divided, up to [`TASKS_MAX`].
+    /// Each task can run on another instance of the service. The default is 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tasks: Option<usize>,
+}
+
+/// The choice of the schema for the keys or the values that a jq expression returns.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum OutputSchema {
+    /// What the expression has changed is written as JSON or text.
+    #[default]
+    None,
+    /// What the expression has changed is written with the schema that it had in the input.
+    Input,
+    /// Everything is written with the latest schema of the output topic's subject.
+    Latest,
+}
+
+impl OutputSchema {
+    /// Returns whether no schema is used.
+    #[must_use]
+    pub fn is_none(&self) -> bool {
+        *self == Self::None
+    }
 }
 
 /// Returns `sha256:` and the module's hash in hexadecimal.

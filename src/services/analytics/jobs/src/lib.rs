@@ -56,6 +56,7 @@ mod session;
 mod session_policy;
 mod state;
 mod tables;
+mod task;
 mod time_order;
 mod tombstones;
 mod topics;

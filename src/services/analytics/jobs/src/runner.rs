@@ -44,6 +44,7 @@ use crate::progress::forget_topic;
 use crate::session::Session;
 use crate::state::{Report, StoredJob};
 use crate::tables::{self, TableNames};
+use crate::task::severity;
 use crate::{JobError, JobRuntime, shorten, topics};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
@@ -84,8 +85,8 @@ impl RunningJob {
         status: JobStatus,
         pending: PendingCommits,
     ) -> Self {
-        let status = match job.status().state {
-            JobState::Failed => job.status(),
+        let status = match job.task_status().state {
+            JobState::Failed => job.task_status(),
             JobState::Paused => JobStatus {
                 state: JobState::Paused,
                 error: None,
@@ -217,16 +218,6 @@ impl TopicState {
         state: JobState::Starting,
         error: None,
     };
-
-    /// Returns a number that is higher for a worse state.
-    fn severity(&self) -> u8 {
-        match self.state {
-            JobState::Starting => 1,
-            JobState::Retrying => 2,
-            JobState::Failed => 3,
-            _ => 0,
-        }
-    }
 }
 
 /// The state that a job's task shares with the scheduler.
@@ -313,7 +304,7 @@ impl Runner {
     pub(crate) fn set_state(&self, topic: &str, state: JobState, error: Option<String>) {
         let mut states = lock(&self.states);
         states.insert(topic.to_owned(), TopicState { state, error });
-        let worst = states.values().max_by_key(|topic| topic.severity());
+        let worst = states.values().max_by_key(|topic| severity(topic.state));
         let TopicState { state, mut error } = worst.cloned().unwrap_or_default();
         if self.has_separate_tables() {
             let errors = states

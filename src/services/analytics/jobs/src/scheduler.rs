@@ -4,7 +4,8 @@
 //! the compacted *jobs topic*. In each [round](Scheduler::round), an instance reads the topic,
 //! writes its heartbeat, and writes a *claim*, a record that assigns a job to itself, for each job
 //! that it should take over. It then starts, restarts and cancels its own jobs, and stores their
-//! statuses. If two instances claim the same job, the later claim wins.
+//! statuses. If two instances claim the same job, the later claim wins. Each
+//! [task](crate::task) of a job is claimed and run like a job of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,6 +32,7 @@ const PARTITIONS_BYTES_MIN: usize = 1 << 10;
 
 pub(crate) struct Scheduler {
     runtime: Arc<JobRuntime>,
+    /// The tasks on this instance, by their IDs.
     running: BTreeMap<Uuid, RunningJob>,
     /// The jobs whose local data the last cleanup kept. It is `None` until this instance has its
     /// directory.
@@ -63,7 +65,7 @@ impl Scheduler {
             if self.last_sync.elapsed() >= SESSION_TIMEOUT && error.is_some() {
                 // Cancel all jobs. Other instances may have taken them, or a user may have paused
                 // them.
-                self.cancel_all_but(&[]).await;
+                self.cancel_all_but(&[], &[]).await;
                 if logged != error {
                     tracing::warn!(error, "cannot run jobs; retrying");
                     logged = error;
@@ -101,16 +103,19 @@ impl Scheduler {
         self.last_sync = Instant::now();
 
         // Run exactly the jobs that are assigned to this instance.
+        let jobs;
         let assigned;
         let mut records;
         {
             let state = runtime.state();
-            assigned = Vec::from_iter(state.jobs().into_iter().filter(|job| state.is_local(job)));
+            jobs = state.jobs();
+            let tasks = jobs.iter().flat_map(StoredJob::tasks);
+            assigned = Vec::from_iter(tasks.filter(|task| state.is_local(task)));
             records = state.garbage();
         }
-        self.cancel_all_but(&assigned).await;
+        self.cancel_all_but(&assigned, &jobs).await;
         let mut budget = None;
-        for job in &assigned {
+        for job in assigned {
             records.extend(self.supervise(job, &mut budget));
         }
 
@@ -153,17 +158,22 @@ impl Scheduler {
     }
 
     /// Cancels the running jobs that are not `assigned` under the same claim as when they started.
-    async fn cancel_all_but(&mut self, assigned: &[StoredJob]) {
-        let is_assigned = |running: &StoredJob| {
-            assigned
-                .iter()
-                .any(|job| job.id == running.id && job.claim_offset == running.claim_offset)
+    ///
+    /// A task that one of `jobs` no longer has may finish its commit first. Its open transaction
+    /// would otherwise delay the remaining tasks until it times out.
+    async fn cancel_all_but(&mut self, assigned: &[&StoredJob], jobs: &[StoredJob]) {
+        let is_assigned = |task: &StoredJob| assigned.iter().any(|job| job.has_claim_of(task));
+        let is_removed = |task: &StoredJob| {
+            let job = jobs.iter().find(|job| job.id == task.id);
+            job.is_some_and(|job| job.task.count <= task.task.index)
         };
-        let lost = self
-            .running
-            .extract_if(.., |_, running| !is_assigned(running.job()));
+        let lost = self.running.extract_if(.., |_, running| {
+            !is_assigned(running.job()) && (!is_removed(running.job()) || running.stop())
+        });
         for (_, running) in lost.collect::<Vec<_>>() {
-            self.runtime.metrics.remove(&running.job().settings.spec);
+            if running.job().task.is_first() {
+                self.runtime.metrics.remove(&running.job().settings.spec);
+            }
             running.cancel().await;
         }
     }
@@ -173,9 +183,9 @@ impl Scheduler {
     fn supervise(&mut self, job: &StoredJob, budget: &mut Option<JobBudget>) -> Option<Record> {
         let start =
             |status, pending| RunningJob::start(&self.runtime, job.clone(), status, pending);
-        let running = self.running.entry(job.id).or_insert_with(|| {
+        let running = self.running.entry(job.task_id()).or_insert_with(|| {
             let pending = job.report.as_ref().map(|report| report.pending.clone());
-            start(job.status(), pending.unwrap_or_default())
+            start(job.task_status(), pending.unwrap_or_default())
         });
 
         // The settings have a new revision. The job makes its last commit with the old settings
@@ -186,17 +196,19 @@ impl Scheduler {
         }
 
         let mut report = running.report();
-        self.runtime.metrics.update(
-            &job.settings.spec,
-            &report.status,
-            running.source().as_ref(),
-        );
+        if job.task.is_first() {
+            self.runtime.metrics.update(
+                &job.settings.spec,
+                &job.with_other_tasks(report.status.clone()),
+                running.source().as_ref(),
+            );
+        }
         self.fit_in_budget(job, &mut report.status, budget);
 
         // Write the status even if it is unchanged when the job's former instance has written a
         // stale status after it. Compaction would otherwise keep the stale one.
         let is_stored = !job.has_fenced_report && job.report.as_deref() == Some(&report);
-        (!is_stored).then(|| report.record(job.id))
+        (!is_stored).then(|| report.record(job.task_id()))
     }
 
     /// Omits partitions from a job's next status if they take more than those of the stored status,
@@ -228,9 +240,9 @@ impl Scheduler {
     async fn delete_unused_data(&mut self) {
         let in_use = self
             .running
-            .iter()
-            .filter(|(_, running)| !running.is_topic_deleted());
-        let in_use: BTreeSet<Uuid> = in_use.map(|(id, _)| *id).collect();
+            .values()
+            .filter(|running| !running.is_topic_deleted());
+        let in_use: BTreeSet<Uuid> = in_use.map(|running| running.job().id).collect();
 
         let has_directory = self.runtime.state().local_instance.is_some();
         if has_directory && self.retained.as_ref() != Some(&in_use) {

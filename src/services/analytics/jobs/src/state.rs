@@ -9,8 +9,8 @@
 //! |---|---|---|
 //! | `job/JOB_ID` | [`Definition`] | the request that creates the job |
 //! | `settings/JOB_ID` | [`Settings`] | each request that changes the job |
-//! | `claim/JOB_ID` | [`Claim`] | the instance that takes the job |
-//! | `status/JOB_ID` | [`Report`] | the instance that has the job |
+//! | `claim/TASK_ID` | [`Claim`] | the instance that takes the [`Task`] |
+//! | `status/TASK_ID` | [`Report`] | the instance that has the task |
 //! | `instance/INSTANCE_ID` | [`Heartbeat`] | each live instance |
 //!
 //! The last record of a key wins, so compaction cannot change the state. The exception is a
@@ -23,7 +23,7 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::{
-    ConnectorConfig, Job, JobKind, JobSpec, JobState, JobStatus, TargetState,
+    ConnectorConfig, Job, JobKind, JobSpec, JobState, JobStatus, TASKS_MAX, TargetState,
 };
 use tailwater_client::Record;
 use tailwater_client::now_ms;
@@ -35,6 +35,7 @@ use uuid::Uuid;
 use crate::JobError;
 use crate::counts::PendingCommits;
 use crate::loss::show_loss;
+use crate::task::{Task, merge_status, severity};
 
 /// A value in the jobs topic.
 pub(crate) trait Entry: Serialize + DeserializeOwned {
@@ -255,7 +256,7 @@ pub(crate) struct StoredEntry<T> {
 /// The entries of one type, by the ID of their job or instance.
 type Entries<T> = BTreeMap<Uuid, StoredEntry<T>>;
 
-/// Everything that is stored about one job.
+/// Everything that is stored about one job, with the claim and the report of one of its tasks.
 #[derive(Debug, Clone)]
 pub(crate) struct StoredJob {
     pub(crate) id: Uuid,
@@ -263,6 +264,8 @@ pub(crate) struct StoredJob {
     pub(crate) settings: Arc<Settings>,
     /// The offset of the settings. A new revision restarts the job, also if it has failed.
     pub(crate) revision: i64,
+    /// The task to which the following fields refer.
+    pub(crate) task: Task,
     /// The live instance that has the job.
     pub(crate) instance: Option<Uuid>,
     /// The offset of the claim. If it changes, another instance may have run the job meanwhile.
@@ -271,11 +274,46 @@ pub(crate) struct StoredJob {
     /// Whether a fenced report follows `report` in the topic, so that compaction would keep the
     /// wrong one.
     pub(crate) has_fenced_report: bool,
+    /// The job's other tasks, if `task` is the first.
+    other_tasks: Vec<StoredJob>,
 }
 
 impl StoredJob {
-    /// Returns the state that was reported for the current settings.
+    /// Returns all tasks of the job.
+    pub(crate) fn tasks(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(&self.other_tasks)
+    }
+
+    pub(crate) fn task_id(&self) -> Uuid {
+        self.task.id(self.id)
+    }
+
+    /// Returns whether both are the same task, under the same claim.
+    pub(crate) fn has_claim_of(&self, other: &Self) -> bool {
+        self.task_id() == other.task_id() && self.claim_offset == other.claim_offset
+    }
+
+    /// Returns the job's state, once all its tasks have reported one for the current settings.
     pub(crate) fn reported_state(&self) -> Option<JobState> {
+        let states: Option<Vec<_>> = self.tasks().map(Self::reported_task_state).collect();
+        states?.into_iter().max_by_key(|state| severity(*state))
+    }
+
+    /// Returns the status of the whole job.
+    pub(crate) fn status(&self) -> JobStatus {
+        self.with_other_tasks(self.task_status())
+    }
+
+    /// Returns the status of the whole job, given that of its first task.
+    pub(crate) fn with_other_tasks(&self, mut status: JobStatus) -> JobStatus {
+        for task in &self.other_tasks {
+            merge_status(&mut status, task.task_status());
+        }
+        status
+    }
+
+    /// Returns the state that the task has reported for the current settings.
+    fn reported_task_state(&self) -> Option<JobState> {
         let report = self
             .report
             .as_ref()
@@ -283,8 +321,8 @@ impl StoredJob {
         report.map(|report| report.status.state)
     }
 
-    /// Returns the last report, corrected for what has changed since.
-    pub(crate) fn status(&self) -> JobStatus {
+    /// Returns the task's last report, corrected for what has changed since.
+    pub(crate) fn task_status(&self) -> JobStatus {
         let status = self
             .report
             .as_ref()
@@ -296,7 +334,7 @@ impl StoredJob {
         let is_valid = |state| state == JobState::Failed || self.instance.is_some();
         let state = if self.settings.is_paused {
             JobState::Paused
-        } else if self.reported_state().is_some_and(is_valid) {
+        } else if self.reported_task_state().is_some_and(is_valid) {
             return status;
         } else {
             JobState::Starting
@@ -430,21 +468,31 @@ impl ClusterState {
     fn assemble(&self, id: Uuid, definition: &StoredEntry<Definition>) -> StoredJob {
         let changed = self.settings.get(&id);
         let settings = changed.map_or(&definition.value.initial, |settings| &settings.value);
-        let claim = self.claims.get(&id);
-        let claimant = claim.map(|claim| claim.value.instance);
-        StoredJob {
-            id,
-            definition: Arc::clone(&definition.value),
-            settings: Arc::clone(settings),
-            revision: changed.map_or(definition.offset, |settings| settings.offset),
-            instance: claimant.filter(|instance| self.instances.contains_key(instance)),
-            claim_offset: claim.map(|claim| claim.offset),
-            report: self
-                .reports
-                .get(&id)
-                .map(|report| Arc::clone(&report.value)),
-            has_fenced_report: self.fenced_reports.contains(&id),
-        }
+
+        let mut tasks = Task::all(settings.spec.task_count()).map(|task| {
+            let task_id = task.id(id);
+            let claim = self.claims.get(&task_id);
+            let claimant = claim.map(|claim| claim.value.instance);
+            StoredJob {
+                task,
+                id,
+                definition: Arc::clone(&definition.value),
+                settings: Arc::clone(settings),
+                revision: changed.map_or(definition.offset, |settings| settings.offset),
+                instance: claimant.filter(|instance| self.instances.contains_key(instance)),
+                claim_offset: claim.map(|claim| claim.offset),
+                report: self
+                    .reports
+                    .get(&task_id)
+                    .map(|report| Arc::clone(&report.value)),
+                has_fenced_report: self.fenced_reports.contains(&task_id),
+                other_tasks: Vec::new(),
+            }
+        });
+
+        let mut job = tasks.next().expect("a job has a task");
+        job.other_tasks = tasks.collect();
+        job
     }
 
     /// Returns the size of a job's definition, settings and status.
@@ -459,8 +507,8 @@ impl ClusterState {
             Some(entry) => entry.bytes,
             None => definition.value.initial.bytes(),
         };
-        let report = self.reports.get(&id).map_or(0, |entry| entry.bytes);
-        definition.bytes + settings + report
+        let reports = Task::all(TASKS_MAX).filter_map(|task| self.reports.get(&task.id(id)));
+        definition.bytes + settings + reports.map(|entry| entry.bytes).sum::<usize>()
     }
 
     pub(crate) fn find(&self, kind: JobKind, name: &str) -> Option<StoredJob> {
@@ -502,7 +550,14 @@ impl ClusterState {
 
     /// Returns a job in the form that the API shows.
     pub(crate) fn describe(&self, job: &StoredJob) -> Job {
-        let instance = job.instance.and_then(|id| self.instances.get(&id));
+        let instance_url = |task: &StoredJob| {
+            let heartbeat = self.instances.get(&task.instance?)?;
+            Some(heartbeat.value.url.clone())
+        };
+        let mut task_instances = Vec::new();
+        if job.task.count > 1 {
+            task_instances.extend(job.tasks().map(instance_url));
+        }
         let mut status = job.status();
 
         // A pipeline with an external output has two halves, with a buffer topic between them. The
@@ -519,7 +574,8 @@ impl ClusterState {
             id: job.id.to_string(),
             owner: format!("User:{}", job.definition.owner),
             spec: job.settings.spec.clone(),
-            instance: instance.map(|heartbeat| heartbeat.value.url.clone()),
+            instance: instance_url(job),
+            task_instances,
             status,
         }
     }
@@ -539,7 +595,9 @@ impl ClusterState {
                 .collect()
         }
 
-        let existing: BTreeSet<Uuid> = self.jobs().iter().map(|job| job.id).collect();
+        let jobs = self.jobs();
+        let tasks = jobs.iter().flat_map(StoredJob::tasks);
+        let existing: BTreeSet<Uuid> = tasks.map(StoredJob::task_id).collect();
         let is_gone = |id: &Uuid| !existing.contains(id) && self.is_readable(*id);
         [
             tombstones(&self.definitions, is_gone),
@@ -550,38 +608,70 @@ impl ClusterState {
         .concat()
     }
 
-    /// Returns the jobs that `instance` should claim, so that the instances' job counts differ by
-    /// at most one.
+    /// Returns the IDs of the tasks that `instance` should claim. The tasks of each job are spread
+    /// evenly over the instances, and within that rule so are all tasks.
     ///
     /// Every instance computes the same plan from the same state, and claims only its own part of
     /// it.
     pub(crate) fn claimable(&self, instance: Uuid) -> Vec<Uuid> {
-        let mut jobs = self.jobs();
-        let count = |id: Uuid| jobs.iter().filter(|job| job.instance == Some(id)).count();
-        let instances = self.instances.keys();
-        let mut loads: BTreeMap<Uuid, usize> = instances.map(|id| (*id, count(*id))).collect();
+        let jobs = self.jobs();
+        let mut tasks = Vec::from_iter(jobs.iter().flat_map(StoredJob::tasks));
+        let mut placement = Placement::default();
+        for task in &tasks {
+            if let Some(current) = task.instance {
+                placement.add(current, task.id, 1);
+            }
+        }
 
-        // Place the unassigned jobs first. Then move sinks before indexes, because an index that
-        // moves has to be rebuilt.
-        jobs.sort_by_key(|job| (job.instance.is_some(), job.settings.spec.kind()));
+        // Place the unassigned tasks first, and spread the divided jobs before the others fill the
+        // gaps. Move sinks before indexes, because an index that moves has to be rebuilt.
+        tasks.sort_by_key(|task| {
+            let is_whole_job = task.task == Task::ONLY;
+            (
+                task.instance.is_some(),
+                is_whole_job,
+                task.settings.spec.kind(),
+            )
+        });
         let mut claimed = Vec::new();
-        for job in jobs {
-            // Give the job to the instance with the fewest jobs. An assigned job moves only if its
-            // instance has at least two jobs more than that one.
-            let Some((&target, &least)) = loads.iter().min_by_key(|(_, load)| **load) else {
+        for task in tasks {
+            if let Some(current) = task.instance {
+                placement.add(current, task.id, -1);
+            }
+
+            // Give the task to the instance with the least other work, but move an assigned task
+            // only if that is less than its own instance has.
+            let candidates = task.instance.iter().chain(self.instances.keys());
+            let Some(&target) = candidates.min_by_key(|id| placement.load(**id, task.id)) else {
                 break;
             };
-            match job.instance.and_then(|id| loads.get_mut(&id)) {
-                Some(load) if *load <= least + 1 => continue,
-                Some(load) => *load -= 1,
-                None => {}
-            }
-            loads.insert(target, least + 1);
-            if target == instance {
-                claimed.push(job.id);
+            placement.add(target, task.id, 1);
+            if target == instance && task.instance != Some(instance) {
+                claimed.push(task.task_id());
             }
         }
         claimed
+    }
+}
+
+/// The numbers of tasks that the instances have in a plan.
+#[derive(Default)]
+struct Placement {
+    by_instance: BTreeMap<Uuid, isize>,
+    by_instance_and_job: BTreeMap<(Uuid, Uuid), isize>,
+}
+
+impl Placement {
+    fn add(&mut self, instance: Uuid, job: Uuid, tasks: isize) {
+        *self.by_instance.entry(instance).or_default() += tasks;
+        *self.by_instance_and_job.entry((instance, job)).or_default() += tasks;
+    }
+
+    /// Returns a key that is lower for an instance that is a better place for a task of `job`.
+    fn load(&self, instance: Uuid, job: Uuid) -> impl Ord + use<> {
+        let of_job = self.by_instance_and_job.get(&(instance, job));
+        let total = self.by_instance.get(&instance);
+        (*of_job.unwrap_or(&0), *total.unwrap_or(&0))
     }
 }
 
@@ -678,6 +768,39 @@ mod tests {
         assert_eq!(claim(&mut state), [0, 0, 0]);
         append(&mut state, Heartbeat::tombstone(id(1)));
         assert_eq!(claim(&mut state), [1, 1]);
+    }
+
+    #[test]
+    fn tasks_of_one_job_spread_over_the_instances_whatever_else_they_run() {
+        let mut state = ClusterState::default();
+        let heartbeat = Heartbeat {
+            url: String::new(),
+            seen: Instant::now(),
+        };
+        let set_tasks = |state: &mut ClusterState, tasks: usize| {
+            let spec = serde_json::json!({"name": "0", "transform": {"tasks": tasks}});
+            let settings = Settings {
+                spec: serde_json::from_value(spec).unwrap(),
+                ..Settings::clone(&state.jobs()[0].settings)
+            };
+            append(state, settings.record(id(0)));
+        };
+        for number in 0..3 {
+            define(&mut state, id(number), &number.to_string());
+        }
+        set_tasks(&mut state, 2);
+        append(&mut state, heartbeat.record(id(1)));
+        assert_eq!(claim(&mut state), [4]);
+
+        append(&mut state, heartbeat.record(id(2)));
+        assert_eq!(claim(&mut state), [0, 2]);
+        assert_eq!(claim(&mut state), [0, 0]);
+        let job = state.jobs().remove(0);
+        assert_ne!(job.instance, job.other_tasks[0].instance);
+        assert!(state.garbage().is_empty());
+
+        set_tasks(&mut state, 1);
+        assert_eq!(state.garbage().len(), 1);
     }
 
     #[test]

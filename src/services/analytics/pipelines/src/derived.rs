@@ -82,6 +82,7 @@ pub(crate) fn transform(step: PipelineStep, topic: &str) -> TransformSpec {
         wasm,
         module,
         env,
+        ..TransformSpec::default()
     }
 }
 

@@ -7,7 +7,9 @@
 
 use tailwater_analytics_api::{JobSpec, JobStatus, Marker, PipelineOutput};
 use tailwater_client::Record;
-use tailwater_jobs::{InputPartition, Inputs, Outputs, Processed, Processor, RequestHandler};
+use tailwater_jobs::{
+    InputPartition, Inputs, Outputs, PolledChunk, Processed, Processor, RequestHandler,
+};
 use tailwater_source::{is_marker, marker_of, skipped_marker_warning};
 
 use crate::Result;
@@ -57,7 +59,7 @@ impl PassedMarkers {
 
 /// A pipeline's steps, with a bypass for markers.
 pub(crate) struct MarkerBypass {
-    /// The steps, which process one record in each call.
+    /// The steps, which stop before a marker.
     chain: Box<dyn Processor>,
     /// The topic for the results.
     topic: String,
@@ -89,6 +91,10 @@ impl Processor for MarkerBypass {
 
     fn start(&mut self, outputs: &mut Outputs) -> Result<Option<RequestHandler>> {
         self.chain.start(outputs)
+    }
+
+    fn prefetch(&mut self, chunks: &[PolledChunk]) {
+        self.chain.prefetch(chunks);
     }
 
     fn process(

@@ -1,146 +1,132 @@
 //! What jq expressions and WebAssembly modules have in common.
+//!
+//! A [`LoadedProgram`] is shared by all threads of a job. Each thread creates a [`Program`] from it,
+//! which has that thread's jq interpreter or WebAssembly instance.
+
+use std::collections::VecDeque;
+use std::path::PathBuf;
+use std::sync::Arc;
 
 use tailwater_analytics_api::TransformSpec;
-use tailwater_client::{Header, Record};
-use tailwater_jobs::{InputPartition, JobError, Outputs};
+use tailwater_client::Record;
+use tailwater_jobs::{InputPartition, JobError};
 use tailwater_source::RegistryClient;
 
+use crate::batch::Batch;
+use crate::error::LoadError;
 use crate::jq::JqProgram;
-use crate::wasm::WasmProgram;
+use crate::wasm::{self, WasmModule, WasmProgram};
 
-/// The memory for the results of one record.
-const RESULT_BYTES_MAX: usize = 16 << 20;
-
-/// The reason why a record has no results.
-#[derive(Debug)]
-pub(crate) enum Fault {
-    /// The error policy applies.
-    Record(String),
-    /// The record may be valid.
-    Job(JobError),
-}
-
-impl From<String> for Fault {
-    fn from(reason: String) -> Self {
-        Self::Record(reason)
-    }
-}
-
-/// The results of one record, each with the index of its output.
-#[derive(Default)]
-pub(crate) struct Results {
-    pub(crate) records: Vec<(usize, Record)>,
-    bytes: usize,
-}
-
-impl Results {
-    /// Adds a record for `topic`, or for the first of `outputs`.
-    pub(crate) fn push(
-        &mut self,
-        outputs: &[String],
-        topic: Option<&[u8]>,
-        record: Record,
-    ) -> Result<(), String> {
-        let index = topic.map_or(Ok(0), |name| {
-            let unknown = || {
-                format!(
-                    "topic {:.250} is not one of the transform's outputs",
-                    String::from_utf8_lossy(name)
-                )
-            };
-            outputs
-                .iter()
-                .position(|output| output.as_bytes() == name)
-                .ok_or_else(unknown)
-        })?;
-        self.bytes += Outputs::size_bytes(&record) + size_of::<Header>() * record.headers.len();
-        self.records.push((index, record));
-        if self.bytes <= RESULT_BYTES_MAX {
-            Ok(())
-        } else {
-            Err(format!("its results exceed {} MiB", RESULT_BYTES_MAX >> 20))
-        }
-    }
-}
-
-/// A loaded expression or module.
+/// A function from a record to any number of records, which belongs to one thread.
 pub(crate) trait Program {
     /// Runs the program's initialization, unless that has been done.
     fn start(&mut self) -> Result<(), JobError> {
         Ok(())
     }
 
-    fn apply(&mut self, input: &InputPartition, record: &Record) -> Result<Results, Fault>;
+    /// Takes records from the front of `records` and adds their outcomes to `batch`, until that is
+    /// full. It takes at least one.
+    fn apply(&mut self, input: &InputPartition, records: &mut VecDeque<Record>, batch: &mut Batch);
+}
 
-    /// Returns the lines that the program has written since the last call.
-    fn take_log(&mut self) -> Vec<String> {
-        Vec::new()
+/// What the job or the command that runs a program provides to it.
+#[derive(Clone)]
+pub(crate) struct Environment {
+    /// The names of the input topics, separated by commas.
+    pub(crate) input: String,
+    pub(crate) registry: Option<RegistryClient>,
+    /// The directory in which compiled modules may be kept.
+    pub(crate) cache_directory: Option<PathBuf>,
+    /// The receiver of each line that a module writes.
+    pub(crate) log: Arc<dyn Fn(String) + Send + Sync>,
+    /// The function that shows the service that long work is not an endless loop.
+    pub(crate) signal_progress: Arc<dyn Fn() + Send + Sync>,
+}
+
+impl Environment {
+    /// Returns an environment without a job, a registry or a log.
+    pub(crate) fn detached() -> Self {
+        Self {
+            input: "input".to_owned(),
+            registry: None,
+            cache_directory: None,
+            log: Arc::new(|_| {}),
+            signal_progress: Arc::new(|| {}),
+        }
     }
 }
 
-/// Returns the name and the value of each environment variable.
-pub(crate) fn variables(spec: &TransformSpec) -> Result<Vec<(String, String)>, String> {
-    let variables = spec
-        .env
-        .iter()
-        .map(|variable| match variable.split_once('=') {
-            Some((name, value)) if !name.is_empty() && !variable.contains('\0') => {
-                Ok((name.to_owned(), value.to_owned()))
-            }
-            _ => Err(format!(
-                "invalid variable {variable:?}: expected NAME=VALUE"
-            )),
-        });
-    variables.collect()
+/// A valid program that any thread can run.
+pub(crate) enum LoadedProgram {
+    /// Each thread compiles an expression for itself, because jq values cannot leave their thread.
+    Jq {
+        spec: Box<TransformSpec>,
+        registry: Option<RegistryClient>,
+    },
+    Wasm(Arc<WasmModule>),
 }
 
-/// Compiles a program without running any of it. The error is a message for the user.
-pub(crate) fn load(
-    spec: &TransformSpec,
-    input: &str,
-    module: &[u8],
-    registry: Option<RegistryClient>,
-) -> Result<Box<dyn Program>, String> {
-    let variables = variables(spec)?;
-    Ok(match &spec.jq {
-        Some(code) => Box::new(JqProgram::new(
-            code,
-            variables,
-            spec.outputs.clone(),
-            registry,
-        )?),
-        None => Box::new(WasmProgram::new(module, spec, input, registry)?),
-    })
-}
-
-type RecordFunction = Box<dyn FnMut(&Record) -> Result<Vec<(usize, Record)>, String>>;
-
-/// Loads a transform into this process. Returns a function from a record of the topic `input` to
-/// its results, each with the index of its output. `log` gets the lines that the program writes.
-///
-/// # Errors
-/// The program is invalid or cannot start. Errors are messages for the user.
-pub fn load_locally(
-    spec: &TransformSpec,
-    module: &[u8],
-    registry: Option<RegistryClient>,
-    log: fn(String),
-) -> Result<RecordFunction, String> {
-    let mut program = load(spec, "input", module, registry)?;
-    let input = InputPartition {
-        topic: "input".into(),
-        partition: 0,
-    };
-    let started = program.start();
-    program.take_log().into_iter().for_each(log);
-    started.map_err(|error| error.to_string())?;
-    Ok(Box::new(move |record| {
-        let results = program.apply(&input, record);
-        program.take_log().into_iter().for_each(log);
-        match results {
-            Ok(results) => Ok(results.records),
-            Err(Fault::Record(reason)) => Err(reason),
-            Err(Fault::Job(error)) => Err(error.to_string()),
+impl LoadedProgram {
+    /// Checks and compiles a program, without running any of it. `module` is empty for jq.
+    pub(crate) fn load(
+        spec: &TransformSpec,
+        module: &[u8],
+        environment: &Environment,
+    ) -> Result<Self, LoadError> {
+        check(spec, module)?;
+        if spec.jq.is_none() {
+            let compiled = WasmModule::load(spec, module, environment)?;
+            return Ok(Self::Wasm(Arc::new(compiled)));
         }
-    }))
+
+        if uses_output_schemas(spec) && environment.registry.is_none() {
+            return Err(LoadError::NoRegistry);
+        }
+        Ok(Self::Jq {
+            spec: Box::new(spec.clone()),
+            registry: environment.registry.clone(),
+        })
+    }
+
+    /// Returns the program for the calling thread.
+    pub(crate) fn instantiate(&self) -> Box<dyn Program> {
+        match self {
+            Self::Jq { spec, registry } => {
+                let program = JqProgram::new(spec, registry.as_ref());
+                Box::new(program.expect("the expression was checked"))
+            }
+            Self::Wasm(module) => Box::new(WasmProgram::new(Arc::clone(module))),
+        }
+    }
+}
+
+/// Checks a program, without compiling a module to machine code.
+pub(crate) fn check(spec: &TransformSpec, module: &[u8]) -> Result<(), LoadError> {
+    variables(spec)?;
+    if spec.jq.is_some() {
+        JqProgram::new(spec, None)?;
+        Ok(())
+    } else if uses_output_schemas(spec) {
+        Err(LoadError::SchemaWithoutJq)
+    } else {
+        wasm::validate(module)
+    }
+}
+
+pub(crate) fn uses_output_schemas(spec: &TransformSpec) -> bool {
+    !spec.key_schema.is_none() || !spec.value_schema.is_none()
+}
+
+/// Returns the name and the value of each environment variable.
+pub(crate) fn variables(spec: &TransformSpec) -> Result<Vec<(String, String)>, LoadError> {
+    let mut variables = Vec::new();
+    for variable in &spec.env {
+        match variable.split_once('=') {
+            Some((name, value)) if !name.is_empty() && !variable.contains('\0') => {
+                variables.push((name.to_owned(), value.to_owned()));
+            }
+            _ => return Err(LoadError::Variable(variable.clone())),
+        }
+    }
+    Ok(variables)
 }

@@ -11,6 +11,7 @@
 //! that was truncated and has grown again.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -31,6 +32,7 @@ use tailwater_source::{
 use super::buffer::{BufferUsage, FULL_WARNING};
 use super::inputs::{InputTopic, REFRESH_INTERVAL};
 use super::protocol::{FromWorker, InputSetup, ToWorker};
+use super::task_history::{HandoverStep, InheritedCounts, TaskHistory};
 use super::{
     InputPartition, Inputs, Outputs, PolledChunk, Processed, Processor, ProcessorContext,
     ProcessorSetup, RequestHandler,
@@ -41,7 +43,6 @@ use crate::loss::{dismiss_missing, prune_missing, report_loss, report_missing};
 use crate::tombstones::{TombstoneConfig, TombstoneWatch};
 use crate::{ClientSettings, JobError, SettingsLoader, shorten};
 
-const MEMORY_BYTES_MAX: usize = 1 << 30;
 const STACK_BYTES: usize = 16 << 20;
 /// The time between commits while the job keeps up with its inputs.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(50);
@@ -53,13 +54,12 @@ const CHECKPOINT_AGE_MAX_MS: i64 = 600_000;
 const FULL_BUFFER_WAIT: Duration = Duration::from_millis(250);
 /// A job with a short `delete.retention.ms` commits more often, but not more often than this.
 const CHECKPOINT_AGE_MIN_MS: i64 = 1000;
-const CHECKPOINT_KEY: &str = "checkpoint";
 
 /// The job's input offsets and status, written to the state topic as the last record of each
 /// transaction.
 #[derive(Default, Serialize, Deserialize)]
-struct Checkpoint {
-    offsets: BTreeMap<String, Offsets>,
+pub(super) struct Checkpoint {
+    pub(super) offsets: BTreeMap<String, Offsets>,
     /// While the processor has unfinished work, the earlier offsets up to which all is done.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     finished_offsets: Option<BTreeMap<String, Offsets>>,
@@ -67,11 +67,28 @@ struct Checkpoint {
     #[serde(default, rename = "read")]
     fingerprints: BTreeMap<String, Fingerprints>,
     /// The IDs of the output topics, which show whether a topic was recreated.
-    output_ids: BTreeMap<String, uuid::Uuid>,
+    pub(super) output_ids: BTreeMap<String, uuid::Uuid>,
     #[serde(default)]
     buffer: BufferUsage,
     /// The job's status, without its partitions.
-    status: JobStatus,
+    pub(super) status: JobStatus,
+    /// The revision of the [`TaskHistory`]'s announcement under which the checkpoint was written.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) announcement: Option<i64>,
+}
+
+impl Checkpoint {
+    /// Copies the positions of a later checkpoint, with their fingerprints.
+    pub(super) fn take_positions(&mut self, later: &Self) {
+        for (topic, positions) in &later.offsets {
+            let offsets = self.offsets.entry(topic.clone()).or_default();
+            offsets.extend(positions);
+
+            let fingerprints = self.fingerprints.entry(topic.clone()).or_default();
+            fingerprints.retain(|partition, _| !positions.contains_key(partition));
+            fingerprints.extend(later.fingerprints.get(topic).into_iter().flatten());
+        }
+    }
 }
 
 /// What the thread that reads the service's messages shares with the driver.
@@ -116,9 +133,9 @@ pub fn run_processor(
 ) -> io::Result<()> {
     let channel = Arc::new(WorkerChannel::open(c"tailwater-job")?);
     let control = Arc::new(Control::default());
-    channel.limit_memory(MEMORY_BYTES_MAX)?;
-
     let setup: ProcessorSetup = channel.receive()?;
+    channel.limit_memory(setup.memory_bytes_max())?;
+
     let settings = load(&setup.login.settings).map_err(io::Error::other)?;
     let ClientSettings { kafka, registry } = setup.login.apply(&settings)?;
     let context = ProcessorContext {
@@ -161,6 +178,7 @@ struct Driver<'a> {
     outputs: Outputs,
     /// The last checkpoint. Its status already includes uncommitted records.
     checkpoint: Checkpoint,
+    inherited_counts: InheritedCounts,
     /// The age at which the checkpoint is written again even if nothing has changed.
     checkpoint_age_max_ms: i64,
     tombstones: TombstoneWatch,
@@ -195,13 +213,21 @@ async fn start_producer(
     context: &ProcessorContext,
     outputs: &mut Outputs,
 ) -> Result<TransactionalProducer, JobError> {
-    let mut config = TransactionConfig::new(&*outputs.state_topic);
+    let id = context.setup.task.transactional_id(&outputs.state_topic);
+    let mut config = TransactionConfig::new(id);
     config.producer.batch_bytes_max = outputs.choose_batch_bytes();
     if context.setup.spec.capture().is_some() {
         // Most of a change record is its schema and its envelope, which all records repeat.
         config.producer.compression = Compression::of(Codec::Zstd);
     }
+    init_producer(context, config).await
+}
 
+/// Creates a transactional producer, which fences all others with the same ID.
+async fn init_producer(
+    context: &ProcessorContext,
+    config: TransactionConfig,
+) -> Result<TransactionalProducer, JobError> {
     let kafka = Config {
         timeout: TRANSACTION_TIMEOUT,
         ..context.kafka.clone()
@@ -217,6 +243,7 @@ impl<'a> Driver<'a> {
         let setup = &context.setup;
         let mut inputs = Inputs::connect(&context.kafka).await?;
         inputs.set_tables(processor.tables());
+        inputs.task = setup.task;
         let mut outputs = Outputs::new(context);
         refresh_outputs(setup, &mut inputs, &mut outputs).await?;
         if setup.spec.kind() == JobKind::Cdc {
@@ -235,6 +262,7 @@ impl<'a> Driver<'a> {
             inputs,
             outputs,
             checkpoint: Checkpoint::default(),
+            inherited_counts: InheritedCounts::default(),
             checkpoint_age_max_ms: CHECKPOINT_AGE_MAX_MS,
             tombstones: TombstoneWatch::default(),
             last_commit_attempt: Instant::now(),
@@ -251,8 +279,8 @@ impl<'a> Driver<'a> {
             status,
             setup.inputs.values().map(|input| &input.accepted_loss),
         );
-        for (name, input) in &setup.inputs {
-            Box::pin(driver.open_input(name, input)).await?;
+        for (topic_index, (name, input)) in setup.inputs.iter().enumerate() {
+            Box::pin(driver.open_input(topic_index, name, input)).await?;
         }
         Ok(driver)
     }
@@ -286,56 +314,110 @@ impl<'a> Driver<'a> {
             return Err(damaged("has lost records"));
         }
 
-        let mut reader = TopicReader::new(connect(&self.context.kafka).await?, &topic);
-        reader.assign(0, start..available.end);
-        let mut last_checkpoint = None;
+        let setup = &self.context.setup;
+        let mut history = TaskHistory::new(setup.task, setup.revision);
+        self.read_state(&topic, start..available.end, &mut history)
+            .await?;
+        Box::pin(self.take_over_partitions(&mut history, available.end)).await?;
+
+        // Only a job that has never committed may lack a checkpoint.
+        let is_missing = has_cached_state && !history.has_checkpoint();
+        let resumed = history.resume().ok().filter(|_| !is_missing);
+        (self.checkpoint, self.inherited_counts) =
+            resumed.ok_or_else(|| damaged("has no valid checkpoint"))?;
+        Ok(())
+    }
+
+    /// Gives the state topic's records at `offsets` to the processor and to `history`.
+    async fn read_state(
+        &mut self,
+        topic: &TopicSnapshot,
+        offsets: Range<i64>,
+        history: &mut TaskHistory,
+    ) -> Result<(), JobError> {
+        let mut reader = TopicReader::new(connect(&self.context.kafka).await?, topic);
+        reader.assign(0, offsets);
         while let Some(chunk) = reader.next().await? {
             for record in chunk.records {
                 self.processor.restore(&record)?;
                 self.outputs.restore(&record);
-                if record.key.as_ref().is_some_and(|key| key == CHECKPOINT_KEY) {
-                    last_checkpoint = Some(record);
-                }
+                history.apply(record);
             }
 
             // Show progress, so that the service does not take a long restore for an endless loop.
             self.send(&FromWorker::Restoring)?;
         }
-
-        // Only a job that has never committed may lack a checkpoint.
-        if last_checkpoint.is_some() || has_cached_state {
-            let json = last_checkpoint
-                .and_then(|record| record.value)
-                .unwrap_or_default();
-            self.checkpoint =
-                serde_json::from_slice(&json).map_err(|_| damaged("has no valid checkpoint"))?;
-        }
         Ok(())
+    }
+
+    /// Makes sure that no other task can still commit this one's partitions, if the number of the
+    /// job's tasks has changed. `history` has the state topic's records below `read_end`.
+    async fn take_over_partitions(
+        &mut self,
+        history: &mut TaskHistory,
+        mut read_end: i64,
+    ) -> Result<(), JobError> {
+        let state_topic = Arc::clone(&self.outputs.state_topic);
+        loop {
+            match history.next_step() {
+                HandoverStep::Done => return Ok(()),
+                HandoverStep::Superseded => {
+                    let reason = "the number of the job's tasks has changed again";
+                    return Err(JobError::Unavailable(reason.to_owned()));
+                }
+                HandoverStep::Announce(record) => {
+                    self.outputs.commit(&mut self.producer, record).await?;
+                }
+                HandoverStep::Fence(tasks) => {
+                    for task in tasks {
+                        let config = TransactionConfig::new(task.transactional_id(&state_topic));
+                        init_producer(self.context, config).await?;
+                    }
+                    history.note_fenced();
+                }
+            }
+
+            let topic = TopicSnapshot::load(&mut self.inputs.client, &state_topic).await?;
+            let end = topic.partitions[&0].end;
+            self.read_state(&topic, read_end..end, history).await?;
+            read_end = end;
+        }
     }
 
     /// Starts to read a topic at the checkpoint. Fails if the topic has lost records since then,
     /// unless a user has accepted that.
-    async fn open_input(&mut self, name: &str, input: &InputSetup) -> Result<(), JobError> {
+    async fn open_input(
+        &mut self,
+        topic_index: usize,
+        name: &str,
+        input: &InputSetup,
+    ) -> Result<(), JobError> {
         // With the ID that the job was created for, the reader fails if the topic has been
         // replaced.
         let current = TopicSnapshot::load(&mut self.inputs.client, name).await?;
-        let topic = TopicSnapshot {
+        let mut topic = TopicSnapshot {
             id: input.id,
             ..current
         };
+        let task = self.context.setup.task;
+        topic
+            .partitions
+            .retain(|partition, _| task.reads(topic_index, *partition));
 
-        // Before the job's first commit, its start takes the place of the checkpoint.
-        let positions = self.checkpoint.offsets.get(name).unwrap_or(&input.start);
-        let fingerprints = self
-            .checkpoint
-            .fingerprints
-            .get(name)
-            .unwrap_or(&input.start_fingerprints);
+        // Until a partition has been committed, the job's start takes the place of the checkpoint.
+        let mut start = Checkpoint {
+            offsets: [(name.to_owned(), input.start.clone())].into(),
+            fingerprints: [(name.to_owned(), input.start_fingerprints.clone())].into(),
+            ..Checkpoint::default()
+        };
+        start.take_positions(&self.checkpoint);
         let mut cursor = InputCursor::new(Arc::clone(&topic.name), topic.id, LossPolicy::Stop)
-            .with_fingerprints(fingerprints.clone())
+            .with_fingerprints(start.fingerprints[name].clone())
             .with_accepted(input.skip_to.clone(), input.accepted_loss.clone());
-        for (&partition, &position) in positions {
-            cursor.seek(partition, position);
+        for (&partition, &position) in &start.offsets[name] {
+            if task.reads(topic_index, partition) {
+                cursor.seek(partition, position);
+            }
         }
 
         // Look for records and tombstones that were removed while the job was stopped.
@@ -508,6 +590,7 @@ impl<'a> Driver<'a> {
             Err(error) => return Err(error.into()),
         };
         self.check_tombstones(polled_ms, &chunks).await?;
+        self.processor.prefetch(&chunks);
 
         let is_idle = chunks.is_empty();
         for PolledChunk {
@@ -735,7 +818,7 @@ impl<'a> Driver<'a> {
         }
         self.checkpoint.status.last_commit_ms = Some(now_ms());
         let json = serde_json::to_vec(&self.checkpoint).expect("a checkpoint is valid JSON");
-        let record = Record::new(json).with_key(CHECKPOINT_KEY);
+        let record = Record::new(json).with_key(self.context.setup.task.checkpoint_key());
 
         let committed = Box::pin(self.outputs.commit(&mut self.producer, record)).await;
         if committed.is_err() {
@@ -749,6 +832,8 @@ impl<'a> Driver<'a> {
     /// Sends the status to the service.
     fn report_progress(&mut self) -> Result<(), JobError> {
         let mut status = self.checkpoint.status.clone();
+        status.records_written += self.inherited_counts.written;
+        status.records_rejected += self.inherited_counts.rejected;
         status.partitions = self.inputs.progress(
             self.context.setup.spec.has_several_topics(),
             self.checkpoint.finished_offsets.as_ref(),

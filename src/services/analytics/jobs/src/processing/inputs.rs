@@ -20,6 +20,7 @@ use tailwater_source::{InputCursor, LossPolicy, Offsets, SourceError, TopicReade
 
 use crate::JobError;
 use crate::job_type::connect;
+use crate::task::Task;
 
 /// A poll waits for every topic and leader, so an idle one delays the others by this time.
 const POLL_WAIT: Duration = Duration::from_millis(100);
@@ -80,6 +81,8 @@ enum TopicKind {
 /// The methods fail if records are gone or a topic is unavailable.
 pub struct Inputs {
     kafka: Config,
+    /// The task whose partitions are read.
+    pub(super) task: Task,
     /// A client that reads uncommitted records, so that its end offsets are the high watermarks.
     pub(super) client: Client<Tokio>,
     pub(super) topics: BTreeMap<Arc<str>, InputTopic>,
@@ -102,6 +105,7 @@ impl Inputs {
         };
         Ok(Self {
             kafka: kafka.clone(),
+            task: Task::ONLY,
             client: connect(&config).await?,
             topics: BTreeMap::new(),
             partitions: BTreeMap::new(),
@@ -147,7 +151,7 @@ impl Inputs {
 
     /// Requests the end offsets of all topics, and starts to read their new partitions.
     async fn refresh(&mut self) -> Result<(), SourceError> {
-        for (name, topic) in &mut self.topics {
+        for (topic_index, (name, topic)) in self.topics.iter_mut().enumerate() {
             let committed = topic.reader.refresh().await?;
             let uncommitted = TopicSnapshot::load(&mut self.client, name).await?;
             let high_watermarks = uncommitted
@@ -157,6 +161,10 @@ impl Inputs {
             for ((partition, stable), high_watermark) in
                 committed.partitions.into_iter().zip(high_watermarks)
             {
+                if !self.task.reads(topic_index, partition) {
+                    continue;
+                }
+
                 topic.cursor.add_partition(partition, 0);
                 let state = self
                     .partitions

@@ -19,6 +19,7 @@ mod outputs;
 mod protocol;
 pub(crate) mod provision;
 pub(crate) mod supervisor;
+mod task_history;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -97,6 +98,16 @@ impl ProcessorContext {
         context.setup.spec = spec;
         context
     }
+
+    /// Returns a function that any thread can call to show that the processor is making progress.
+    /// Each call renews the allowance of [`ProcessorType::cpu_time_max`].
+    pub fn progress_signal(&self) -> impl Fn() + Send + Sync + use<> {
+        let channel = Arc::clone(&self.channel);
+        move || {
+            // This fails only if the service is gone, which ends the process.
+            let _ = channel.send(&protocol::FromWorker::Restoring);
+        }
+    }
 }
 
 /// The outcome of [`Processor::process`].
@@ -136,6 +147,11 @@ pub trait Processor {
     /// Prepares for input after the last restored record. Returns the processor's handler of
     /// requests, if it takes any.
     fn start(&mut self, outputs: &mut Outputs) -> Result<Option<RequestHandler>, JobError>;
+
+    /// Shows the processor the records of a poll, which [`Processor::process`] then gets in this
+    /// order, unless another poll comes first. A stateless processor may begin to compute their
+    /// results on other threads.
+    fn prefetch(&mut self, _chunks: &[PolledChunk]) {}
 
     /// Processes some of the first `records`, of which there is at least one.
     fn process(

@@ -8,11 +8,17 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use tailwater_analytics_api::{JobSpec, JobStatus};
+use tailwater_analytics_api::{JobOutput, JobSpec, JobStatus, THREADS_MAX};
 use tailwater_source::{AcceptedLoss, Fingerprints, Offsets};
 use uuid::Uuid;
 
+use crate::task::Task;
 use crate::{JobError, Secrets, WorkerLogin};
+
+/// The memory of a worker with one thread for its processor, and that for each further thread,
+/// which has room for an instance of a WebAssembly module.
+const MEMORY_BYTES: usize = 1 << 30;
+const THREAD_MEMORY_BYTES: usize = 320 << 20;
 
 /// The operator's limits on each processor.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -30,6 +36,10 @@ pub struct ProcessorSetup {
     pub(super) login: WorkerLogin,
     /// The job's ID.
     pub id: Uuid,
+    /// The part of the job that this worker runs.
+    pub(super) task: Task,
+    /// The revision of `spec`, which is higher for newer settings.
+    pub(super) revision: i64,
     /// The secrets that the settings can name.
     pub secrets: Secrets,
     pub(super) inputs: BTreeMap<String, InputSetup>,
@@ -40,13 +50,30 @@ pub struct ProcessorSetup {
     /// Text that was stored with the new job and never changes, such as the plan of a view's query.
     /// See [`Prepared::plan`](super::Prepared::plan).
     pub plan: String,
-    /// A file in which state may be cached. It is deleted when the job leaves this instance.
+    /// The path of a file or a directory in which state may be cached. It is deleted when the job
+    /// leaves this instance.
     pub state_file: PathBuf,
     /// The limits.
     pub limits: ProcessorLimits,
 }
 
 impl ProcessorSetup {
+    /// Returns the most threads on which the processor may compute.
+    #[must_use]
+    pub fn threads_max(&self) -> usize {
+        let chosen = match &self.spec.output {
+            JobOutput::Transform(transform) => transform.threads,
+            JobOutput::Pipeline(pipeline) if !pipeline.steps.is_empty() => None,
+            _ => Some(1),
+        };
+        let cpus = || std::thread::available_parallelism().map_or(1, usize::from);
+        chosen.unwrap_or_else(cpus).clamp(1, THREADS_MAX)
+    }
+
+    pub(super) fn memory_bytes_max(&self) -> usize {
+        MEMORY_BYTES + (self.threads_max() - 1) * THREAD_MEMORY_BYTES
+    }
+
     /// Returns the number of partitions that the job's input topics had when the job was created.
     #[must_use]
     pub fn initial_partitions(&self) -> usize {
@@ -79,7 +106,7 @@ pub(super) enum ToWorker {
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum FromWorker {
-    /// The worker is restoring its state.
+    /// The worker is restoring its state, or has made other progress without a commit.
     Restoring,
     /// The status as of the last commit.
     Progress(Box<JobStatus>),

@@ -87,7 +87,7 @@ async fn check_assignment(runner: &Runner) -> Result<(), JobError> {
     let own = &runner.job;
     let Some(index) = jobs
         .iter()
-        .position(|job| job.id == own.id && job.claim_offset == own.claim_offset)
+        .position(|job| job.tasks().any(|task| task.has_claim_of(own)))
     else {
         return Err(JobError::Unavailable(
             "the job has moved to another instance".to_owned(),
@@ -103,9 +103,11 @@ async fn check_assignment(runner: &Runner) -> Result<(), JobError> {
 /// Returns the error for a worker that has ended without saying why.
 fn explain_exit(name: &str, exit: WorkerExit, error: &io::Error) -> JobError {
     match exit {
-        WorkerExit::OutOfMemory => {
-            JobError::Fatal("the job has exceeded its memory limit of 1 GiB".to_owned())
-        }
+        WorkerExit::OutOfMemory => JobError::Fatal(
+            "the job has exceeded its memory limit of 1 GiB, plus 320 MiB for each further \
+                 thread of a transform or a pipeline"
+                .to_owned(),
+        ),
         WorkerExit::StackOverflow => JobError::Fatal("the job has overflowed its stack".to_owned()),
         WorkerExit::Other(exit) => {
             tracing::warn!(name, %error, exit, "job worker ended unexpectedly");
@@ -149,6 +151,8 @@ async fn setup(runner: &Runner, login: &mut OwnerLogin) -> Result<ProcessorSetup
     Ok(ProcessorSetup {
         login: WorkerLogin::new(&config.worker, login.kafka.clone()),
         id: job.id,
+        task: job.task,
+        revision: job.revision,
         secrets: config.secrets.clone(),
         inputs,
         own_topics: job.definition.own_topics.clone(),
@@ -171,9 +175,17 @@ pub(crate) fn retain_state(directory: &Path, assigned: &BTreeSet<Uuid>) {
         let Ok(id) = entry.file_name().to_string_lossy().parse::<Uuid>() else {
             continue;
         };
-        if !assigned.contains(&id)
-            && let Err(error) = std::fs::remove_file(entry.path())
-        {
+        if assigned.contains(&id) {
+            continue;
+        }
+
+        let path = entry.path();
+        let removed = if path.is_dir() {
+            std::fs::remove_dir_all(path)
+        } else {
+            std::fs::remove_file(path)
+        };
+        if let Err(error) = removed {
             tracing::warn!(%error, "cannot delete unused job state");
         }
     }
