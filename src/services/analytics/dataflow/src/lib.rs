@@ -47,7 +47,7 @@ mod tests;
 mod watermark;
 
 pub use changes::Changes;
-pub use compiler::{PlanContext, SourceTable};
+pub use compiler::{PlanContext, SourceTable, plan_temporal_filters};
 pub use dataflow::{Dataflow, Input, Removal, UNORDERED_TRUNCATE};
 pub use encoding::RowCodec;
 pub use error::{DataflowError, Result};

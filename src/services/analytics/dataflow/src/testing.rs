@@ -318,7 +318,8 @@ impl HarnessBuilder {
     pub(crate) fn try_build(self, sql: &str) -> Result<Harness> {
         let sql = expand_windows(sql);
         let state = self.session().state();
-        let plan = state.optimize(&block_on(state.create_logical_plan(&sql))?)?;
+        let plan = block_on(state.create_logical_plan(&sql))?;
+        let plan = state.optimize(&crate::plan_temporal_filters(plan)?)?;
         self.start(plan, Some(sql))
     }
 

@@ -6,7 +6,7 @@ use datafusion::physical_expr::PhysicalExprRef;
 use datafusion::physical_expr::aggregate::LoweredAggregateBuilder;
 
 use super::patterns::{self, unaliased};
-use super::{Compiler, EventTimes, Node, Properties, StateBound, nullable, unsupported};
+use super::{Compiler, EventTimes, Node, Properties, StateBound, nullable};
 use crate::Result;
 use crate::event_time::EventTime;
 use crate::functions::windows;
@@ -94,14 +94,22 @@ impl Compiler<'_> {
         plan: &LogicalPlan,
         aggregate: &logical::Aggregate,
     ) -> Result<Properties> {
-        let groups = &aggregate.group_expr;
-        if groups
-            .iter()
-            .any(|group| matches!(group, Expr::GroupingSet(_)))
-        {
-            return unsupported("ROLLUP, CUBE or GROUPING SETS; use UNION ALL");
+        match &aggregate.group_expr[..] {
+            [Expr::GroupingSet(sets)] => self.grouping_sets(aggregate, sets),
+            // Without GROUP BY there is one group, even of no rows.
+            [] => self.group_by(plan, aggregate, vec![Vec::new()]),
+            _ => self.group_by(plan, aggregate, Vec::new()),
         }
+    }
 
+    /// Compiles an aggregate without grouping sets.
+    pub(super) fn group_by(
+        &mut self,
+        plan: &LogicalPlan,
+        aggregate: &logical::Aggregate,
+        permanent_groups: Vec<Vec<u8>>,
+    ) -> Result<Properties> {
+        let groups = &aggregate.group_expr;
         let schema = aggregate.input.schema();
         let input = self.compile(&aggregate.input)?;
         let keys = self.keys(groups, schema)?;
@@ -112,6 +120,7 @@ impl Compiler<'_> {
         let mut operator = Aggregate {
             groups: keys,
             calls,
+            permanent_groups,
             expiry: GroupExpiry::Never,
             emits_on_close: false,
         };

@@ -5,6 +5,7 @@
 
 mod aggregate;
 mod event_times;
+mod grouping_sets;
 mod join;
 mod over_window;
 mod patterns;
@@ -13,7 +14,9 @@ mod result;
 mod scan;
 mod session;
 mod stateless;
+mod temporal_filter;
 mod top_n;
+mod values;
 
 use std::sync::Arc;
 
@@ -27,6 +30,8 @@ use datafusion::physical_expr::{
 
 use self::event_times::EventTimes;
 use self::properties::Properties;
+use self::temporal_filter::ClockComparison;
+pub use self::temporal_filter::plan_temporal_filters;
 use crate::dataflow::BUDGET_MAX;
 use crate::encoding::KeyExprs;
 use crate::event_time::EventTime;
@@ -127,8 +132,14 @@ impl Compiler<'_> {
                 None => self.compile(&sort.input),
             },
             LogicalPlan::Limit(limit) => self.limit(limit),
-            LogicalPlan::EmptyRelation(_) | LogicalPlan::Values(_) => {
-                unsupported("VALUES, a SELECT without a topic, or a condition that is never true")
+            LogicalPlan::Values(values) => self.values(plan, &values.values),
+            LogicalPlan::EmptyRelation(empty) => {
+                self.values(plan, &vec![Vec::new(); empty.produce_one_row.into()])
+            }
+            LogicalPlan::Extension(extension)
+                if let Some(node) = extension.node.as_any().downcast_ref::<ClockComparison>() =>
+            {
+                self.temporal_filter(node)
             }
             _ => unsupported("recursion, or a subquery that is not a join"),
         }

@@ -3,6 +3,7 @@
 mod crdt;
 pub(crate) mod fold;
 pub(crate) mod percentile;
+mod scores;
 pub(crate) mod sessions;
 pub(crate) mod windows;
 
@@ -31,9 +32,7 @@ pub fn register(context: &SessionContext) {
         context.register_udaf(function);
     }
     for fold in Fold::ALL {
-        if fold != Fold::Lag {
-            context.register_udwf(fold.into());
-        }
+        context.register_udwf(fold.into());
     }
 }
 

@@ -46,6 +46,8 @@ pub(crate) enum GroupExpiry {
 pub(crate) struct Aggregate {
     pub(crate) groups: KeyExprs,
     pub(crate) calls: Vec<AggregateCall>,
+    /// The encoded keys of the groups that are in the result even without rows: the totals.
+    pub(crate) permanent_groups: Vec<Vec<u8>>,
     pub(crate) expiry: GroupExpiry,
     /// Whether a group is emitted only once, when it expires.
     pub(crate) emits_on_close: bool,
@@ -196,8 +198,7 @@ impl Aggregate {
         let old = stored.as_ref().map(GroupState::results);
         let is_new = stored.is_none();
 
-        // Without GROUP BY there is one group, even of no rows.
-        let is_global = self.groups.exprs.is_empty();
+        let is_permanent = self.permanent_groups.iter().any(|key| key == group);
         if rows.is_empty() && !is_new {
             return Ok(false);
         }
@@ -205,7 +206,7 @@ impl Aggregate {
         let mut state = stored.unwrap_or_default();
         let values_prefix = step.keys.data(&[&time_key(window), &[VALUES], group]);
         operands.add_to(&mut state, rows, &values_prefix, step)?;
-        let new = (state.rows > 0 || is_global).then(|| state.results());
+        let new = (state.rows > 0 || is_permanent).then(|| state.results());
 
         // A deadline that moves on keeps its timer, which is set again when it fires. A busy group
         // thus costs no write for its timer.
@@ -294,8 +295,8 @@ impl Operator for Aggregate {
         let operands = Operands::evaluate(&self.calls, input)?;
 
         let mut groups = BTreeMap::<(i64, &[u8]), Vec<usize>>::new();
-        if self.groups.exprs.is_empty() {
-            groups.insert((NO_WINDOW, &[]), Vec::new());
+        for group in &self.permanent_groups {
+            groups.insert((NO_WINDOW, group), Vec::new());
         }
         for (row, window) in windows.into_iter().enumerate() {
             groups.entry((window, keys.get(row))).or_default().push(row);

@@ -10,7 +10,9 @@ pub(crate) mod session;
 pub(crate) mod source;
 pub(crate) mod stateless;
 mod step;
+pub(crate) mod temporal_filter;
 pub(crate) mod top_n;
+pub(crate) mod values;
 
 pub(crate) use self::step::{Clock, KeySpace, Step, Timer, split_time};
 use crate::{Changes, Result};

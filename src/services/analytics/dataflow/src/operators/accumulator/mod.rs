@@ -16,6 +16,8 @@ mod builtin;
 mod exact_sum;
 mod sorted_values;
 mod strategy;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 
