@@ -294,13 +294,10 @@ fn enclosing(first: Bounds<Bound>, second: Bounds<Bound>) -> Bounds<Bound> {
 /// Returns the lower and upper bound of a column in one row group, if its type has usable bounds.
 fn bounds(data_type: &DataType, statistics: &Statistics) -> Option<Bounds<Bound>> {
     let text = |bytes: &[u8]| {
-        Some(Bound::Text(
-            str::from_utf8(bytes)
-                .ok()
-                .filter(|text| text.len() <= BOUND_BYTES_MAX)?
-                .to_owned(),
-        ))
+        let text = str::from_utf8(bytes).ok()?;
+        (text.len() <= BOUND_BYTES_MAX).then(|| Bound::Text(text.to_owned()))
     };
+
     match (data_type, statistics) {
         (DataType::Int32 | DataType::Date32, Statistics::Int32(values)) => Some(Bounds {
             lower: Bound::Int(*values.min_opt()?),

@@ -205,31 +205,34 @@ impl PartitionField {
             DataType::Int64 => Ok(PartitionValue::Long(
                 column.as_primitive::<Int64Type>().value(row),
             )),
-            DataType::Utf8 => match column.as_string::<i32>().value(row) {
-                NULL_DIRECTORY => Err(ValueProblem::Reserved),
-                // Escaping at most triples the length, so short text need not be escaped to check
-                // it.
-                text if text.len() * 3 > VALUE_BYTES_MAX
-                    && escape(text).len() > VALUE_BYTES_MAX =>
-                {
-                    Err(ValueProblem::TooLong)
-                }
-                text => Ok(PartitionValue::Text(text.to_owned())),
-            },
+            DataType::Utf8 => Self::text_value(column.as_string::<i32>().value(row)),
             DataType::Date32 => {
-                self.time_value(i64::from(column.as_primitive::<Date32Type>().value(row)) * 24)
+                let days = column.as_primitive::<Date32Type>().value(row);
+                self.time_value(i64::from(days) * 24)
             }
-            _ => self.time_value(
-                column
-                    .as_primitive::<TimestampMicrosecondType>()
-                    .value(row)
-                    .div_euclid(MICROS_PER_HOUR),
-            ),
+            _ => {
+                let micros = column.as_primitive::<TimestampMicrosecondType>().value(row);
+                self.time_value(micros.div_euclid(MICROS_PER_HOUR))
+            }
         };
+
         value.map_err(|problem| InvalidValue {
             column: self.column.clone(),
             problem,
         })
+    }
+
+    /// Returns the value for a text, unless the text cannot be in the name of a directory.
+    fn text_value(text: &str) -> Result<PartitionValue, ValueProblem> {
+        if text == NULL_DIRECTORY {
+            return Err(ValueProblem::Reserved);
+        }
+
+        // Escaping at most triples the length, so short text need not be escaped to check it.
+        if text.len() * 3 > VALUE_BYTES_MAX && escape(text).len() > VALUE_BYTES_MAX {
+            return Err(ValueProblem::TooLong);
+        }
+        Ok(PartitionValue::Text(text.to_owned()))
     }
 
     /// Returns the hour, day or month of a time in hours since 1970.

@@ -329,51 +329,45 @@ fn child(parent: &StructArray, field: &Field) -> Result<ArrayRef, ArrowError> {
 /// Converts a stored column to the type of `field`. A value that does not fit is an error.
 pub(crate) fn convert(array: &ArrayRef, field: &Field) -> Result<ArrayRef, ArrowError> {
     let nulls = array.nulls().cloned();
-    Ok(match (array.data_type(), field.data_type()) {
-        (stored, wanted) if stored == wanted => Arc::clone(array),
+
+    match (array.data_type(), field.data_type()) {
+        (stored, wanted) if stored == wanted => Ok(Arc::clone(array)),
         (DataType::Struct(_), DataType::Struct(fields)) => {
-            let children = fields.iter().map(|field| child(array.as_struct(), field));
-            Arc::new(StructArray::try_new(
-                fields.clone(),
-                children.collect::<Result<_, _>>()?,
-                nulls,
-            )?)
+            let mut children = Vec::new();
+            for field in fields {
+                children.push(child(array.as_struct(), field)?);
+            }
+            let converted = StructArray::try_new(fields.clone(), children, nulls)?;
+            Ok(Arc::new(converted))
         }
         (DataType::List(_), DataType::List(item)) => {
             let list = array.as_list::<i32>();
-            Arc::new(ListArray::try_new(
-                Arc::clone(item),
-                list.offsets().clone(),
-                convert(list.values(), item)?,
-                nulls,
-            )?)
+            let items = convert(list.values(), item)?;
+            let offsets = list.offsets().clone();
+            let converted = ListArray::try_new(Arc::clone(item), offsets, items, nulls)?;
+            Ok(Arc::new(converted))
         }
         (DataType::Map(..), DataType::Map(entry, is_sorted)) => {
             let map = array.as_map();
             let DataType::Struct(pair) = entry.data_type() else {
                 unreachable!("a map's entry is a struct");
             };
-            let columns = vec![
-                convert(map.keys(), &pair[0])?,
-                convert(map.values(), &pair[1])?,
-            ];
-            let entries = StructArray::try_new(pair.clone(), columns, None)?;
-            Arc::new(MapArray::try_new(
-                Arc::clone(entry),
-                map.offsets().clone(),
-                entries,
-                nulls,
-                *is_sorted,
-            )?)
+            let keys = convert(map.keys(), &pair[0])?;
+            let values = convert(map.values(), &pair[1])?;
+
+            let entries = StructArray::try_new(pair.clone(), vec![keys, values], None)?;
+            let offsets = map.offsets().clone();
+            let converted =
+                MapArray::try_new(Arc::clone(entry), offsets, entries, nulls, *is_sorted)?;
+            Ok(Arc::new(converted))
         }
-        // With `safe: false`, a value that does not fit is an error and not a null.
-        (_, wanted) => cast_with_options(
-            array,
-            wanted,
-            &CastOptions {
+        (_, wanted) => {
+            // With `safe: false`, a value that does not fit is an error and not a null.
+            let options = CastOptions {
                 safe: false,
                 ..CastOptions::default()
-            },
-        )?,
-    })
+            };
+            cast_with_options(array, wanted, &options)
+        }
+    }
 }

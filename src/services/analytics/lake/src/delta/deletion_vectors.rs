@@ -45,7 +45,8 @@ pub(super) struct Descriptor {
 impl Descriptor {
     /// Returns the text that identifies the vector among those of one data file.
     pub(super) fn id(&self) -> String {
-        let (kind, path) = (&self.storage_type, &self.path_or_inline_dv);
+        let kind = &self.storage_type;
+        let path = &self.path_or_inline_dv;
         match self.offset {
             Some(offset) => format!("{kind}{path}@{offset}"),
             None => format!("{kind}{path}"),

@@ -46,7 +46,7 @@ pub(super) fn check(protocol: &Value) -> Result<()> {
 }
 
 /// Returns the protocol with which a table can use `features`, unless the `current` one suffices.
-/// That is null for a new table. Each feature concerns both readers and writers.
+/// `current` is null for a new table. Each feature concerns both readers and writers.
 pub(super) fn upgraded(current: &Value, features: &[&str]) -> Option<Value> {
     let mut missing = features.to_vec();
     missing.retain(|feature| !has_feature(current, feature));

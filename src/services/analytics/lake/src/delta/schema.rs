@@ -69,10 +69,8 @@ fn format_type(data_type: &DataType) -> Option<Value> {
     Some(match data_type {
         DataType::Decimal128(precision, scale) => json!(format!("decimal({precision},{scale})")),
         DataType::Struct(fields) => {
-            let fields: Vec<_> = fields
-                .iter()
-                .map(|field| format_field(field))
-                .collect::<Option<_>>()?;
+            let fields = fields.iter().map(|field| format_field(field));
+            let fields: Vec<_> = fields.collect::<Option<_>>()?;
             json!({"type": "struct", "fields": fields})
         }
         DataType::List(item) => {

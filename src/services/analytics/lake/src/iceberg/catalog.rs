@@ -205,7 +205,7 @@ impl RestCatalog {
     }
 
     /// Checks that the catalog accepts the credentials, and that the table's bucket accepts a file.
-    /// It creates the namespace, but not the table.
+    /// Creates the namespace, but not the table.
     pub(crate) async fn probe(mut self) -> Result<()> {
         self.connect().await?;
         let metadata = match self.load().await? {

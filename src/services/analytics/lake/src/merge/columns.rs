@@ -34,7 +34,7 @@ pub(crate) struct NewColumn {
 /// The values that the existing rows get in a [`NewColumn`].
 #[derive(Debug, Clone)]
 pub(crate) enum ColumnSource {
-    /// Those of the current column with this name. A value that the new type cannot hold is an
+    /// The values of the current column with this name. One that the new type cannot hold is an
     /// error.
     Column(String),
     /// The only value of this array.

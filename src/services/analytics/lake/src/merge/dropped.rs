@@ -31,30 +31,35 @@ pub(super) fn warning(
         rules,
         ..
     } = options;
+
     let row = RowReader::new(registry.clone()).value(&upsert)?;
     if row.operation.is_none() || !row.undeclared.is_empty() {
         return Ok(None);
     }
+
     let types = TopicTypes::discover(topic, registry.as_ref(), &[upsert], Some(rules))?;
-    let current = TableSchema::for_sink(&types, rules);
-    let current = BTreeSet::from_iter(
-        current
-            .arrow()
-            .fields()
-            .iter()
-            .map(|column| column.name().to_lowercase()),
-    );
-    let dropped = table.fields().iter().filter(|column| {
-        !current.contains(&column.name().to_lowercase())
-            && !rules.excludes(column.name())
-            && is_value_column(column)
-    });
-    let names = Vec::from_iter(dropped.map(|column| column.name().as_str())).join(", ");
-    Ok((!names.is_empty()).then(|| {
-        format!(
-            "columns that the source has dropped are no longer maintained: {names:.500}. Rows \
-             keep their old values until they change; `tailwater cdc snapshot` clears them all, \
-             and a new table with --exclude omits the columns"
-        )
-    }))
+    let event_schema = TableSchema::for_sink(&types, rules);
+    let mut event_columns = BTreeSet::new();
+    for column in event_schema.arrow().fields() {
+        event_columns.insert(column.name().to_lowercase());
+    }
+
+    let mut dropped = Vec::new();
+    for column in table.fields() {
+        let name = column.name();
+        let is_missing = !event_columns.contains(&name.to_lowercase());
+        if is_missing && !rules.excludes(name) && is_value_column(column) {
+            dropped.push(name.as_str());
+        }
+    }
+
+    let names = dropped.join(", ");
+    if names.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(format!(
+        "columns that the source has dropped are no longer maintained: {names:.500}. Rows keep \
+         their old values until they change; `tailwater cdc snapshot` clears them all, and a new \
+         table with --exclude omits the columns"
+    )))
 }

@@ -59,7 +59,7 @@ pub(super) enum ValueSource {
 /// The time of a committed delete in another partition, relative to a pending row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Deletion {
-    /// It has the same timestamp, or an earlier one but follows a record that does not.
+    /// The delete has the same timestamp, or an earlier one but follows a record that does not.
     Unordered,
     Later,
 }
@@ -72,9 +72,10 @@ pub(super) struct RowVersion {
     pub has_delete: bool,
     /// The key's oldest pending change.
     pub oldest: Origin,
-    /// Whether that is a delete for which no row has been found.
+    /// Whether the oldest change is a delete for which no row has been found.
     pub starts_with_delete: bool,
-    /// It applies only if the table lacks the key, which has otherwise been inserted again.
+    /// A committed delete of the key. If the table has the key, the key was inserted again and the
+    /// delete does not apply.
     pub deletion: Option<Deletion>,
     /// The row. A delete keeps it, because the row may continue under another key.
     pub row: Option<RowPosition>,
