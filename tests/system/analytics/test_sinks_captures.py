@@ -66,6 +66,7 @@ def test_each_table_is_merged_and_fails_alone(broker, lake, cli, is_iceberg):
     broker.produce(users.topic, [change("x", id=1)])
     twin = sink.add_table("public.Orders", (9, "twin"))
     sink.wait(says=f"{users.topic}: cannot process")
+    cli.run("sinks", "status", sink.name, "--wait", status=1, says="has stopped a table")
     sink.wait(says=f"{twin.topic}: its table public_orders already belongs to topic {orders.topic}")
 
     # The others continue, including a new table without a key.
@@ -78,6 +79,7 @@ def test_each_table_is_merged_and_fails_alone(broker, lake, cli, is_iceberg):
     cli.run("topics", "delete", twin.topic, "-y")
     cli.run("sinks", "alter", sink.name, "--on-error", "skip")
     status = sink.wait(orders, users, log)
+    cli.run("sinks", "status", sink.name, "--wait")
     assert (status["records_written"], status["records_rejected"]) == (6, 1)
 
 
@@ -97,7 +99,7 @@ def test_apply_and_invalid_settings(broker, service, cli):
     file.write_text("sinks:\n  all: {capture: shop, delta: tables}\n")
     cli.run("apply", "-f", file, says="applied 1 change")
     assert cli.text("apply", "-f", file, "--diff") == ""
-    assert "no topic matches shop.*.*" in cli.text("sinks", "status", "all")
+    assert "capture shop has no topics yet" in cli.text("sinks", "status", "all")
     cli.run("sinks", "delete", "all", "-y")
 
     merge = {"capture": "shop", "mode": "merge"}

@@ -12,7 +12,8 @@
 //! subcommands of one kind of job. Each subcommand calls the analytics service over HTTP. `--wait`
 //! polls the job's status in [`catch_up`].
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{IsTerminal as _, Write as _};
 use std::time::Duration;
 
@@ -48,6 +49,8 @@ pub(crate) struct Jobs<O: JobOptions> {
     pub(super) output: Output,
     #[command(flatten)]
     pub(super) target: Target,
+    #[arg(skip)]
+    source_warnings: SourceWarnings,
 }
 
 #[derive(Debug, Subcommand)]
@@ -247,7 +250,14 @@ impl<O: JobOptions> Jobs<O> {
             }
             Action::List => self.list(&self.client()?.jobs(kind)?),
             Action::Status { name, wait: true } => {
-                self.status(&catch_up(&self.client()?, kind, name, Vec::new())?)
+                let warnings = &self.source_warnings;
+                self.status(&catch_up(
+                    &self.client()?,
+                    kind,
+                    name,
+                    Vec::new(),
+                    warnings,
+                )?)
             }
             Action::Status { name, .. } => self.status(&self.client()?.job(kind, name)?),
             Action::Create {
@@ -306,7 +316,7 @@ impl<O: JobOptions> Jobs<O> {
         })?;
 
         if wait && !self.output.is_help() {
-            let job = catch_up(&self.client()?, kind, name, backlog)?;
+            let job = catch_up(&self.client()?, kind, name, backlog, &self.source_warnings)?;
             warn_of_error(&job);
             if kind == JobKind::Sink
                 && let Some(warning) = &job.status.warning
@@ -380,7 +390,7 @@ impl<O: JobOptions> Jobs<O> {
                 job = current;
             }
 
-            warn_of_source(&job);
+            self.source_warnings.print(&job);
             warn_of_error(&job);
             Ok(true)
         })
@@ -397,7 +407,7 @@ impl<O: JobOptions> Jobs<O> {
 
         // The table has no columns for warnings and errors, so print them below it.
         for job in jobs {
-            warn_of_source(job);
+            self.source_warnings.print(job);
         }
         for job in jobs {
             if matches!(O::KIND, JobKind::Pipeline | JobKind::Sink)
@@ -414,7 +424,7 @@ impl<O: JobOptions> Jobs<O> {
 
     /// Prints a job's summary, its settings, and its progress in each partition.
     fn status(&self, job: &Job) -> anyhow::Result<()> {
-        warn_of_source(job);
+        self.source_warnings.print(job);
         if self.output.is_non_default() {
             return self.output.print(&COLUMNS, vec![row(job)]);
         }
@@ -450,10 +460,25 @@ impl<O: JobOptions> Jobs<O> {
     }
 }
 
-/// Prints the warnings about the database that a job reads, if it reads one.
-fn warn_of_source(job: &Job) {
-    for warning in job.status.source.iter().flat_map(|source| &source.warnings) {
-        notice!("warning: {}: {warning}", job.spec.name);
+/// The warnings about databases that a command has printed. A command that waits sees each warning
+/// in many responses, and prints it once.
+#[derive(Debug, Default)]
+struct SourceWarnings(RefCell<BTreeSet<String>>);
+
+impl SourceWarnings {
+    /// Prints the new warnings about the database that a job reads, if it reads one.
+    fn print(&self, job: &Job) {
+        self.print_containing(job, "");
+    }
+
+    /// Prints the new warnings that contain `phrase`.
+    fn print_containing(&self, job: &Job, phrase: &str) {
+        for warning in job.status.source.iter().flat_map(|source| &source.warnings) {
+            let line = format!("warning: {}: {warning}", job.spec.name);
+            if warning.contains(phrase) && self.0.borrow_mut().insert(line.clone()) {
+                notice!("{line}");
+            }
+        }
     }
 }
 
@@ -473,12 +498,13 @@ fn warn_of_error(job: &Job) {
 
 /// Polls a job until it has committed the end offsets in `goal`, or the current end offsets if
 /// `goal` is empty. A job that reads a database must also finish its snapshot and reach the current
-/// end of the database's log. Fails if the job fails, or if it or one of its tables is paused.
+/// end of the database's log. Fails if the job or one of its tables fails or is paused.
 fn catch_up(
     client: &AnalyticsClient,
     kind: JobKind,
     name: &str,
     mut goal: Vec<PartitionProgress>,
+    warnings: &SourceWarnings,
 ) -> anyhow::Result<Job> {
     let progress = match kind {
         JobKind::Cdc => Progress::steps("capturing", 1),
@@ -506,6 +532,8 @@ fn catch_up(
         // goal in the database's log. A capture reads no partitions, so only these conditions count
         // for it.
         if let Some(source) = &status.source {
+            // Say why a snapshot is held up, since the wait could otherwise go on without a reason.
+            warnings.print_containing(&job, "the snapshot of ");
             log_goal = log_goal.or(source.end_position);
             is_reached = (is_reached || kind == JobKind::Cdc)
                 && source.snapshot.is_none()
@@ -530,13 +558,16 @@ fn catch_up(
                 needs_second_goal = false;
                 goal.clear();
             }
-            JobState::Running if is_reached => return check_tables(job),
+            JobState::Running if is_reached => return check_tables(job, warnings),
             JobState::Failed => bail!("{kind} {name} has failed: {error}"),
             JobState::Paused => bail!(
                 "{kind} {name} is paused: run `tailwater {} resume {}`",
                 kind.plural(),
                 shell_word(name)
             ),
+            JobState::Retrying if status.has_failed_table => {
+                bail!("{kind} {name} has stopped a table, and continues with the others: {error}")
+            }
             JobState::Retrying if !has_shown_error => {
                 notice!("waiting while {kind} {name} retries: {error}");
                 has_shown_error = true;
@@ -548,17 +579,13 @@ fn catch_up(
 }
 
 /// Fails if a job that has reached the end of a database's log has left out a paused table.
-fn check_tables(job: Job) -> anyhow::Result<Job> {
+fn check_tables(job: Job, warnings: &SourceWarnings) -> anyhow::Result<Job> {
     let source = job.status.source.as_ref();
     let Some(source) = source.filter(|source| source.paused_tables > 0) else {
         return Ok(job);
     };
 
-    let reasons = source.warnings.iter();
-    let reasons = reasons.filter(|warning| warning.contains(" is paused: "));
-    for reason in reasons {
-        notice!("warning: {reason}");
-    }
+    warnings.print_containing(&job, " is paused: ");
     bail!(
         "{} {} is running, and has caught up except for {}",
         job.spec.kind(),

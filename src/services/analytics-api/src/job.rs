@@ -415,6 +415,10 @@ pub struct JobStatus {
     pub state: JobState,
     /// Why the job is retrying or has failed.
     pub error: Option<String>,
+    /// Whether a table of a capture's sink has a permanent error. The sink is `retrying` and not
+    /// `failed`, because its other tables continue.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_failed_table: bool,
     /// Records that the output lacks, the last rejected record, or a pattern that matches nothing.
     pub warning: Option<String>,
     /// The warning about lost records, which is kept apart so that other warnings do not replace

@@ -90,11 +90,13 @@ impl RunningJob {
             JobState::Paused => JobStatus {
                 state: JobState::Paused,
                 error: None,
+                has_failed_table: false,
                 ..status
             },
             _ => JobStatus {
                 state: JobState::Starting,
                 error: None,
+                has_failed_table: false,
                 omitted_partitions: 0,
                 ..status
             },
@@ -305,7 +307,14 @@ impl Runner {
         let mut states = lock(&self.states);
         states.insert(topic.to_owned(), TopicState { state, error });
         let worst = states.values().max_by_key(|topic| severity(topic.state));
-        let TopicState { state, mut error } = worst.cloned().unwrap_or_default();
+        let TopicState {
+            mut state,
+            mut error,
+        } = worst.cloned().unwrap_or_default();
+        let has_failed_table = self.has_separate_tables() && state == JobState::Failed;
+        if has_failed_table {
+            state = JobState::Retrying;
+        }
         if self.has_separate_tables() {
             let errors = states
                 .iter()
@@ -314,6 +323,7 @@ impl Runner {
         }
 
         let mut status = lock(&self.status);
+        status.has_failed_table = has_failed_table;
         if status.state == state && status.error == error {
             return;
         }
@@ -527,14 +537,13 @@ impl Runner {
     /// Reports an error of the work on a topic. A permanent one stops the whole job, unless the
     /// topic has its own table.
     fn report_error(&self, topic: &str, error: &JobError) {
-        let stops_job = error.is_permanent() && !self.has_separate_tables();
-        let state = if stops_job {
+        let state = if error.is_permanent() {
             JobState::Failed
         } else {
             JobState::Retrying
         };
         self.set_state(topic, state, Some(shorten(&error.to_string())));
-        if stops_job {
+        if error.is_permanent() && !self.has_separate_tables() {
             self.is_stopping.send_replace(true);
         }
     }

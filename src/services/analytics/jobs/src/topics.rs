@@ -81,6 +81,14 @@ pub(crate) fn unmatched_warning(spec: &JobSpec, status: &JobStatus) -> Option<St
     let names = known(spec, status);
     let unmatched =
         selectors(spec).find(|selector| !names.iter().any(|name| matches(selector, name)))?;
+
+    // The user of a capture's sink has not written the pattern, only the capture's name.
+    if let Some(capture) = spec.capture_sink().and_then(|sink| sink.capture.as_ref()) {
+        return Some(format!(
+            "capture {capture} has no topics yet that this sink may read; --capture takes a name \
+             from `tailwater cdc list`, or the capture's --topic-prefix if it has one"
+        ));
+    }
     Some(format!(
         "no topic matches {unmatched} yet; this is not a regular expression, and * is the only \
          wildcard"
