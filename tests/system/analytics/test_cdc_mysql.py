@@ -440,10 +440,27 @@ def test_problem_pauses_only_its_table_which_then_catches_up(database, accident,
     database.check_equals_topic("t", ["id", "n"])
 
 
+def test_waiting_commands_print_a_pause_once(database):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY) ENGINE = MyISAM")
+    source = ["--mysql", database.url, "--password-secret", "database", "--tables", database.names("*")]
+    for action, *flags in (["create", *source], ["status"]):
+        process = database.cli.start("cdc", action, database.name, *flags, "--wait")
+        _, errors = process.communicate(timeout=300)
+        assert (process.returncode, errors.count(b" is paused: ")) == (1, 1), errors
+
+
+def test_hidden_column_is_followed_through_a_rename_that_is_not_understood(database):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY, email varchar(9)); INSERT INTO t VALUES (1, 'secret')")
+    database.capture("t", "--exclude-columns", database.names("t.email"))
+    database.sql("ALTER TABLE t DROP PRIMARY KEY, CHANGE EMAIL address varchar(9) PRIMARY KEY, ADD email text")
+    database.wait_for_pause("column address may have the values of")
+
+
 def test_patterns_follow_tables_that_are_created_and_dropped(database):
     database.sql("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE secret LIKE t; CREATE VIEW v AS SELECT 1")
     database.capture("*", "--exclude-tables", database.names("secret"))
     assert [kind for kind, *_ in database.events("t")] == ["columns"]
+    database.cli.run("cdc", "snapshot", database.name, database.names("typo"), status=1, says="has no table")
 
     database.sql("CREATE TABLE late (id int PRIMARY KEY) SELECT 1 id; RENAME TABLE t TO renamed")
     assert summary(database, "late") == "r1"

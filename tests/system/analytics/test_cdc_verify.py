@@ -95,3 +95,13 @@ def test_finds_rows_that_a_postgres_topic_lacks(broker, database):
     assert verify(database, "public.t", status=1, says="cdc snapshot") == {
         "t": {"equal": 1099, "missing": 1, "unchecked": 1}
     }
+
+
+def test_dropped_table_is_an_error_only_if_it_is_named(database):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE u (LIKE t INCLUDING ALL); INSERT INTO t VALUES (1)")
+    database.capture("public.*")
+    database.sql("DROP TABLE u")
+    database.catch_up()
+
+    assert verify(database) == {"t": {"equal": 1}}
+    verify(database, "public.u", status=1, says="no such table")

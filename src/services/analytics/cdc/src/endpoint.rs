@@ -34,7 +34,7 @@ pub(crate) struct Endpoint {
     pub(crate) is_trusted: bool,
 }
 
-/// No message quotes the URL, which may have a password by mistake.
+/// Rejects the URL. No message quotes the URL, which may have a password by mistake.
 fn invalid<T>(reason: &str) -> Result<T> {
     Err(JobError::Invalid(format!("invalid database URL: {reason}")))
 }
@@ -65,75 +65,88 @@ impl Endpoint {
     }
 
     fn parse(url: &str, syntax: &UrlSyntax, spec: &CdcSpec, secrets: &Secrets) -> Result<Self> {
-        let is_complete = |url: &Url| {
-            syntax.schemes.contains(&url.scheme())
-                && !url.username().is_empty()
-                && (url.path().len() > 1) == syntax.has_database
-                && url.fragment().is_none()
-        };
-        let Some(url) = Url::parse(url).ok().filter(is_complete) else {
-            let path = if syntax.has_database {
-                "/DATABASE"
-            } else {
-                "; the database is part of the name of each table"
-            };
-            return invalid(&format!(
-                "expected {}://USER@HOST[:PORT][,HOST[:PORT]...]{path}",
-                syntax.schemes[0]
-            ));
-        };
-        if url.password().is_some() {
-            return invalid(
-                "it must not have a password; put that in a file in --analytics-secrets-dir, and \
-                 name it with --password-secret",
-            );
-        } else if url.query_pairs().any(|(key, _)| key != "sslmode") {
-            return invalid("its only parameter is sslmode");
-        }
+        let url = syntax.parse(url)?;
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
         let is_local = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        let read =
-            |name: &Option<String>| name.as_deref().map(|name| secrets.read(name)).transpose();
-        let trust = read(&spec.ca_secret)?.map(Keystore::Text);
-        let default = if is_local && trust.is_none() {
-            "disable"
-        } else {
-            "verify-full"
-        };
-        let mode = url
-            .query_pairs()
-            .last()
-            .map_or(default.into(), |(_, mode)| mode);
-        let tls = match &*mode {
-            "disable" if trust.is_some() => {
-                return invalid("sslmode=disable conflicts with --ca-secret");
-            }
-            "disable" => None,
-            "verify-ca" if trust.is_none() => {
-                return invalid("sslmode=verify-ca needs --ca-secret");
-            }
-            // As in libpq, `require` verifies the chain if it is given a CA.
-            "require" | "verify-ca" | "verify-full" => Some(ClientTls {
-                skips_verification: mode == "require" && trust.is_none(),
-                skips_hostname_check: mode != "verify-full",
-                trust,
-                ..ClientTls::default()
-            }),
-            _ => return invalid("sslmode must be disable, require, verify-ca or verify-full"),
-        };
+
+        let ca = read_secret(secrets, spec.ca_secret.as_deref())?;
+        let tls = tls_settings(&url, ca.map(Keystore::Text), is_local)?;
+        let is_verified = tls.as_ref().is_some_and(|tls| !tls.skips_verification);
+        let password = read_secret(secrets, spec.password_secret.as_deref())?;
+        let loaded_tls = tls.map(|tls| tls.load()).transpose();
+
         let decoded = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
         Ok(Self {
             host: host.to_owned(),
             port: url.port().unwrap_or(syntax.default_port),
             database: decoded(url.path().trim_start_matches('/')),
             user: decoded(url.username()),
-            password: read(&spec.password_secret)?,
-            is_trusted: is_local || tls.as_ref().is_some_and(|tls| !tls.skips_verification),
-            tls: tls
-                .map(|tls| tls.load())
-                .transpose()
-                .map_err(|error| JobError::Invalid(error.to_string()))?,
+            password,
+            tls: loaded_tls.map_err(|error| JobError::Invalid(error.to_string()))?,
+            is_trusted: is_local || is_verified,
         })
+    }
+}
+
+impl UrlSyntax {
+    /// Parses a URL with one host, and checks that it has exactly the parts that it may have.
+    fn parse(&self, url: &str) -> Result<Url> {
+        let is_complete = |url: &Url| {
+            self.schemes.contains(&url.scheme())
+                && !url.username().is_empty()
+                && (url.path().len() > 1) == self.has_database
+                && url.fragment().is_none()
+        };
+        let Some(url) = Url::parse(url).ok().filter(is_complete) else {
+            let path = if self.has_database {
+                "/DATABASE"
+            } else {
+                "; the database is part of the name of each table"
+            };
+            return invalid(&format!(
+                "expected {}://USER@HOST[:PORT][,HOST[:PORT]...]{path}",
+                self.schemes[0]
+            ));
+        };
+
+        if url.password().is_some() {
+            return invalid(
+                "it must not have a password; put that in a file in --analytics-secrets-dir, and \
+                 name it with --password-secret",
+            );
+        }
+        if url.query_pairs().any(|(key, _)| key != "sslmode") {
+            return invalid("its only parameter is sslmode");
+        }
+        Ok(url)
+    }
+}
+
+fn read_secret(secrets: &Secrets, name: Option<&str>) -> Result<Option<Secret>> {
+    name.map(|name| secrets.read(name)).transpose()
+}
+
+/// Returns the settings for the URL's `sslmode`, or `None` if it disables TLS. `trust` is the CA
+/// that the job names.
+fn tls_settings(url: &Url, trust: Option<Keystore>, is_local: bool) -> Result<Option<ClientTls>> {
+    let mode = match url.query_pairs().last() {
+        Some((_, mode)) => mode,
+        None if is_local && trust.is_none() => "disable".into(),
+        None => "verify-full".into(),
+    };
+
+    match &*mode {
+        "disable" if trust.is_some() => invalid("sslmode=disable conflicts with --ca-secret"),
+        "disable" => Ok(None),
+        "verify-ca" if trust.is_none() => invalid("sslmode=verify-ca needs --ca-secret"),
+        // As in libpq, `require` verifies the chain if it is given a CA.
+        "require" | "verify-ca" | "verify-full" => Ok(Some(ClientTls {
+            skips_verification: mode == "require" && trust.is_none(),
+            skips_hostname_check: mode != "verify-full",
+            trust,
+            ..ClientTls::default()
+        })),
+        _ => invalid("sslmode must be disable, require, verify-ca or verify-full"),
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tailwater_analytics_api::{
-    CdcSpec, ChangeEncoding, ErrorPolicy, Job, JobKind, JobOutput, JobSpec, RuleError,
+    ALL_TABLES, CdcSpec, ChangeEncoding, ErrorPolicy, Job, JobKind, JobOutput, JobSpec, RuleError,
     SourceStatus, StartPosition, TableRules, is_pattern,
 };
 use tailwater_jobs::{JobError, Prepared, Processor, ProcessorContext, ProcessorType, Secrets};
@@ -32,6 +32,21 @@ pub(crate) fn settings(spec: &JobSpec) -> &CdcSpec {
         unreachable!("the runtime passes only jobs of this kind")
     };
     settings
+}
+
+/// Returns the tables for which `spec` requests a snapshot that the `old` settings did not.
+pub(crate) fn requested_tables<'a>(spec: &'a JobSpec, old: Option<&JobSpec>) -> Vec<&'a str> {
+    let Some(old) = old else {
+        return Vec::new();
+    };
+
+    let mut tables = Vec::new();
+    for (name, count) in &settings(spec).snapshots {
+        if name != ALL_TABLES && settings(old).snapshots.get(name) < Some(count) {
+            tables.push(name.as_str());
+        }
+    }
+    tables
 }
 
 /// Opens a capture in its worker.
@@ -89,6 +104,17 @@ fn check_column_names(cdc: &CdcSpec, tables: &TableRules) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Carries the requests for snapshots and for a verification over to a job's new settings.
+fn keep_requests(new: &mut CdcSpec, old: &CdcSpec) {
+    if new.verify.is_none() {
+        new.verify.clone_from(&old.verify);
+    }
+    for (table, &old_count) in &old.snapshots {
+        let count = new.snapshots.entry(table.clone()).or_default();
+        *count = old_count.max(*count);
+    }
 }
 
 fn is_slot_name(name: &str) -> bool {
@@ -173,26 +199,19 @@ impl ProcessorType for Captures {
         _: &Caller,
     ) -> Result<Prepared> {
         self.check(spec)?;
-        if let (JobOutput::Cdc(new), Some(old)) = (&mut spec.output, old) {
-            if new.verify.is_none() {
-                new.verify.clone_from(&settings(old).verify);
-            }
-            for (table, &count) in &settings(old).snapshots {
-                new.snapshots
-                    .entry(table.clone())
-                    .and_modify(|requested| *requested = count.max(*requested))
-                    .or_insert(count);
-            }
+        if let Some(old) = old
+            && let JobOutput::Cdc(new) = &mut spec.output
+        {
+            keep_requests(new, settings(old));
         }
-        // This one change must be possible when the database is gone.
-        let only_keeps_slot = |old: &CdcSpec| {
-            *settings(spec)
-                == CdcSpec {
-                    keep_slot: true,
-                    ..old.clone()
-                }
-        };
-        if !old.map(settings).is_some_and(only_keeps_slot) {
+
+        // Setting `keep_slot` must be possible when the database is gone.
+        let only_keeps_slot = old.is_some_and(|old| {
+            let mut expected = settings(old).clone();
+            expected.keep_slot = true;
+            *settings(spec) == expected
+        });
+        if !only_keeps_slot {
             let old = old.cloned();
             self.with_database(spec, move |spec, secrets| {
                 prepare(spec, old.as_ref(), secrets)
@@ -205,20 +224,20 @@ impl ProcessorType for Captures {
 
     async fn refresh(&self, id: Uuid, job: &mut Job) {
         let source = job.status.source.get_or_insert_default();
-        // They are unknown if the database does not respond.
+
+        // The log's end and sizes are unknown if the database does not respond.
         source.end_position = None;
         source.retained_bytes = None;
         source.unread_bytes = None;
         if settings(&job.spec).postgres.is_some() {
             source.slot = postgres::slot_name(&job.spec, id);
         }
+
         let stored = source.clone();
-        match self
-            .with_database(&job.spec, |spec, secrets| {
-                refreshed(settings(spec), secrets, stored)
-            })
-            .await
-        {
+        let request = self.with_database(&job.spec, |spec, secrets| {
+            refreshed(settings(spec), secrets, stored)
+        });
+        match request.await {
             Ok(current) => *source = current,
             Err(error) => source.warnings.push(format!("the lag is unknown: {error}")),
         }
@@ -229,10 +248,8 @@ impl ProcessorType for Captures {
             return Ok(());
         }
         let dropped = self.with_database(spec, move |spec, secrets| {
-            postgres::drop_slot(
-                &mut Database::new(settings(spec), secrets)?.connect()?,
-                &postgres::slot_name(spec, id),
-            )
+            let mut connection = Database::new(settings(spec), secrets)?.connect()?;
+            postgres::drop_slot(&mut connection, &postgres::slot_name(spec, id))
         });
         dropped.await.map_err(|error| {
             JobError::Unavailable(format!(

@@ -9,35 +9,38 @@ use crate::schema::{Datum, Schema, Type};
 /// A schema, with its name in the enclosing struct.
 pub(crate) struct JsonSchema<'a>(pub(crate) &'a Schema, pub(crate) Option<&'a str>);
 
+fn type_name(kind: &Type) -> &'static str {
+    match kind {
+        Type::Boolean => "boolean",
+        Type::Int8 => "int8",
+        Type::Int16 => "int16",
+        Type::Int32 => "int32",
+        Type::Int64 => "int64",
+        Type::Float => "float",
+        Type::Double => "double",
+        Type::String => "string",
+        Type::Bytes => "bytes",
+        Type::Array(_) => "array",
+        Type::StringMap => "map",
+        Type::Struct(_) => "struct",
+    }
+}
+
 impl Serialize for JsonSchema<'_> {
     // The members have the converter's order, because the bytes of a key decide its partition.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let (Self(schema, field), mut map) = (self, serializer.serialize_map(None)?);
-        let name = match schema.kind {
-            Type::Boolean => "boolean",
-            Type::Int8 => "int8",
-            Type::Int16 => "int16",
-            Type::Int32 => "int32",
-            Type::Int64 => "int64",
-            Type::Float => "float",
-            Type::Double => "double",
-            Type::String => "string",
-            Type::Bytes => "bytes",
-            Type::Array(_) => "array",
-            Type::StringMap => "map",
-            Type::Struct(_) => "struct",
-        };
-        map.serialize_entry("type", name)?;
+        let Self(schema, field) = self;
+        let mut map = serializer.serialize_map(None)?;
+
+        map.serialize_entry("type", type_name(&schema.kind))?;
         match &schema.kind {
             Type::Array(item) => map.serialize_entry("items", &JsonSchema(item, None))?,
-            Type::Struct(fields) => map.serialize_entry(
-                "fields",
-                &Vec::from_iter(
-                    fields
-                        .iter()
-                        .map(|(name, schema)| JsonSchema(schema, Some(name))),
-                ),
-            )?,
+            Type::Struct(fields) => {
+                let fields = fields
+                    .iter()
+                    .map(|(name, schema)| JsonSchema(schema, Some(name)));
+                map.serialize_entry("fields", &Vec::from_iter(fields))?;
+            }
             Type::StringMap => {
                 for part in ["keys", "values"] {
                     map.serialize_entry(part, &JsonSchema(&Type::String.required(), None))?;
@@ -45,6 +48,7 @@ impl Serialize for JsonSchema<'_> {
             }
             _ => {}
         }
+
         map.serialize_entry("optional", &schema.is_optional)?;
         if let Some(name) = &schema.name {
             map.serialize_entry("name", name)?;
@@ -62,12 +66,15 @@ impl Serialize for JsonSchema<'_> {
     }
 }
 
+/// A value with its schema, which has the names of a struct's fields.
 struct Payload<'a>(&'a Schema, &'a Datum<'a>);
 
 impl Serialize for Payload<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self(schema, datum) = self;
         let non_finite = |number: f64| number.to_string().replace("inf", "Infinity");
-        match self.1 {
+
+        match datum {
             Datum::Null => serializer.serialize_none(),
             Datum::Boolean(value) => value.serialize(serializer),
             Datum::Integer(value) => value.serialize(serializer),
@@ -79,7 +86,7 @@ impl Serialize for Payload<'_> {
             Datum::Bytes(value) => {
                 serializer.collect_str(&Base64Display::new(value, &BASE64_STANDARD))
             }
-            Datum::List(values) => match &self.0.kind {
+            Datum::List(values) => match &schema.kind {
                 Type::Array(item) => {
                     serializer.collect_seq(values.iter().map(|value| Payload(item, value)))
                 }

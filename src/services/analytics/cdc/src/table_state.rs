@@ -7,13 +7,13 @@
 //!       |    +-----------------------+                           |
 //!       |      an unlogged change                                |
 //!       +--------------------------------------------------------+
-//!                   the problem is gone, or a request
+//!                   the problem is fixed, or a request
 //! ```
 //!
 //! An *unlogged change* is one whose rows the database does not log, such as a dropped partition.
-//! A paused table's logged changes are discarded, so that it holds back no log. Both are repaired
-//! by a *reload*: a snapshot between two [`Marker`]s, which tell readers that the rows without a
-//! newer record are gone.
+//! A paused table's logged changes are discarded, so that the database retains no log for it. A
+//! *reload* repairs both. That is a snapshot between two [`Marker`]s, after which readers delete
+//! the rows without a newer record.
 
 use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::Marker;
@@ -30,13 +30,13 @@ pub(crate) struct TableState {
     pub(crate) name: String,
     pub(crate) topic: String,
     pub(crate) phase: Phase,
-    /// Whether the table's rows have keys. The source keeps this up to date.
+    /// Whether the table's rows have keys. The source keeps this field up to date.
     pub(crate) has_key: bool,
     /// Whether the topic may have rows, which a snapshot must then replace.
     pub(crate) has_records: bool,
     /// The number of snapshot requests that have been acted on.
     pub(crate) requests: u64,
-    /// The hash of the job's settings, which shows at the next start whether they have changed.
+    /// The hash of the job's settings, which shows at the next startup whether they have changed.
     pub(crate) settings_hash: u64,
     /// The reason why the topic differs from the table although the table is not paused.
     pub(crate) divergence: Option<String>,
@@ -45,6 +45,7 @@ pub(crate) struct TableState {
     pub(crate) columns: ColumnHistory,
 }
 
+/// A state in the diagram above.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Phase {
     Snapshot(Snapshot),
@@ -55,9 +56,9 @@ pub(crate) enum Phase {
 /// An unfinished snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Snapshot {
-    /// The reason for reading the table again, or `None` for its first snapshot.
+    /// The reason for reloading the table, or `None` for its first snapshot.
     pub(crate) cause: Option<String>,
-    /// Whether it has started with a marker, and so must end with one.
+    /// Whether the snapshot has started with a marker, and so must end with one.
     pub(crate) is_reload: bool,
     /// The keys that are left, or `None` before the first chunk and for a table without a key.
     pub(crate) remaining: Option<KeyRange>,
@@ -73,13 +74,14 @@ pub(crate) struct KeyRange {
     pub(crate) last: Key,
 }
 
-/// The reason why a table is not captured, and what ends that apart from a requested snapshot.
+/// The reason why a table is not captured, and the condition for resuming it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Pause {
     pub(crate) reason: String,
     pub(crate) until: Remedy,
 }
 
+/// The event that resumes a paused table. A requested snapshot also does.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Remedy {
     /// The source finds that the table can be captured again, for example that it exists.
@@ -111,13 +113,14 @@ pub(crate) enum Effect {
     ReplacesRows,
 }
 
-/// The job's settings and the topic's properties that decide about an [`UnloggedChange`].
+/// The job's settings and the topic's properties that determine the handling of an
+/// [`UnloggedChange`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Policy {
-    /// Whether a table may be read again without a request.
-    pub(crate) may_read_again: bool,
-    /// Whether the user prefers a difference to a pause.
-    pub(crate) accepts_difference: bool,
+    /// Whether a table may be reloaded without a request.
+    pub(crate) may_reload: bool,
+    /// Whether the user prefers a diverged topic to a paused table.
+    pub(crate) allows_divergence: bool,
     /// Whether the topic can hold markers.
     pub(crate) has_markers: bool,
 }
@@ -130,7 +133,7 @@ impl UnloggedChange {
         }
     }
 
-    /// Returns one change whose repair also repairs `other`. It has the more serious cause.
+    /// Returns one change whose repair also repairs `other`. The more serious cause is kept.
     pub(crate) fn combine(self, other: Self) -> Self {
         let (lesser, mut greater) = if other.effect > self.effect {
             (self, other)
@@ -175,8 +178,8 @@ impl TableState {
         }
     }
 
-    /// Returns whether the table's logged changes are written. Those before the first chunk of the
-    /// first snapshot are not, because the snapshot has their results.
+    /// Returns whether the table's logged changes are written. Changes before the first chunk of
+    /// the first snapshot are discarded, because the snapshot has their results.
     pub(crate) fn takes_changes(&self) -> bool {
         match &self.phase {
             Phase::Snapshot(_) => self.has_records,
@@ -197,11 +200,11 @@ impl TableState {
         }
 
         let is_first_snapshot = self.snapshot().is_some() && !self.has_records;
-        if policy.may_read_again || is_first_snapshot {
-            return self.read_again(change, policy);
+        if policy.may_reload || is_first_snapshot {
+            return self.reload(change, policy);
         }
 
-        if policy.accepts_difference || change.effect == Effect::AddsColumn {
+        if policy.allows_divergence || change.effect == Effect::AddsColumn {
             self.divergence = Some(change.cause);
         } else {
             self.phase = Phase::Paused(Pause {
@@ -214,7 +217,7 @@ impl TableState {
 
     /// Starts a snapshot from the first key, whatever the phase. Returns the marker to write before
     /// any more records.
-    pub(crate) fn read_again(&mut self, change: UnloggedChange, policy: Policy) -> Option<Marker> {
+    pub(crate) fn reload(&mut self, change: UnloggedChange, policy: Policy) -> Option<Marker> {
         if !self.has_records {
             self.divergence = None;
             self.phase = Phase::Snapshot(Snapshot::default());
@@ -243,7 +246,7 @@ impl TableState {
     pub(crate) fn resume(&mut self, policy: Policy) -> Option<Marker> {
         self.pause()?;
         let change = UnloggedChange::new("it was paused", Effect::ReplacesRows);
-        self.read_again(change, policy)
+        self.reload(change, policy)
     }
 
     /// Records that `rows` more rows of the snapshot have been written.
@@ -269,8 +272,8 @@ mod tests {
     use super::*;
 
     const DEFAULT: Policy = Policy {
-        may_read_again: true,
-        accepts_difference: false,
+        may_reload: true,
+        allows_divergence: false,
         has_markers: true,
     };
     const WITHOUT_MARKERS: Policy = Policy {
@@ -278,7 +281,7 @@ mod tests {
         ..DEFAULT
     };
     const MANUAL: Policy = Policy {
-        may_read_again: false,
+        may_reload: false,
         ..DEFAULT
     };
 

@@ -164,7 +164,7 @@ impl TopicWriter {
     /// Reads a table again from its first key, whatever its phase.
     fn reload(&self, table: &mut TableState, cause: &str, outputs: &mut Outputs) {
         let change = UnloggedChange::new(cause, Effect::ReplacesRows);
-        let marker = table.read_again(change, self.policy(table, outputs));
+        let marker = table.reload(change, self.policy(table, outputs));
         push_marker(table, marker, None, outputs);
     }
 
@@ -231,8 +231,8 @@ impl TopicWriter {
 
     fn policy(&self, table: &TableState, outputs: &Outputs) -> Policy {
         Policy {
-            may_read_again: settings(&self.spec).auto_snapshot != Some(false),
-            accepts_difference: self.spec.on_error == ErrorPolicy::Skip,
+            may_reload: settings(&self.spec).auto_snapshot != Some(false),
+            allows_divergence: self.spec.on_error == ErrorPolicy::Skip,
             has_markers: settings(&self.spec).writes_markers()
                 && outputs.check_truncate(&table.topic, table.has_key).is_ok(),
         }
@@ -343,7 +343,7 @@ impl TopicWriter {
     /// when the transaction that reads it has ended.
     pub(crate) fn restart_snapshot(&mut self, table: &mut TableState, outputs: &mut Outputs) {
         let change = UnloggedChange::new("its snapshot was interrupted", Effect::ChangesRows);
-        let marker = table.read_again(change, self.policy(table, outputs));
+        let marker = table.reload(change, self.policy(table, outputs));
         push_marker(table, marker, None, outputs);
     }
 
@@ -387,9 +387,9 @@ impl TopicWriter {
         // A reader that ignores the marker gets these columns' values only from new records.
         let lacking = changes.renamed.values().chain(&changes.filled).next();
         let has_markers = self.policy(table, outputs).has_markers;
-        let always_reads_again = settings(&self.spec).auto_snapshot == Some(true);
+        let always_reloads = settings(&self.spec).auto_snapshot == Some(true);
         if let Some(column) = lacking
-            && (always_reads_again || !has_markers)
+            && (always_reloads || !has_markers)
         {
             let cause = format!("older records lack column {column}");
             let change = UnloggedChange::new(cause, Effect::AddsColumn);

@@ -64,6 +64,15 @@ impl ColumnSettings {
         self.rules.treatment(table, column) != ColumnTreatment::Plain
     }
 
+    /// Returns how many characters of a column's values reach the topic, or `None` for all.
+    pub(super) fn visible_length(&self, table: &str, column: &str) -> Option<usize> {
+        match self.rules.treatment(table, column) {
+            ColumnTreatment::Plain => None,
+            ColumnTreatment::Masked(Mask::Truncate(length)) => Some(*length),
+            ColumnTreatment::Masked(_) | ColumnTreatment::Excluded => Some(0),
+        }
+    }
+
     /// Returns a hash of what the settings do to `columns`, which changes with a salt too.
     pub(super) fn fingerprint(&self, table: &str, columns: &[String]) -> u64 {
         let names = Vec::from_iter(columns.iter().map(String::as_str));

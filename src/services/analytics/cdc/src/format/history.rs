@@ -33,10 +33,14 @@ pub(crate) struct ColumnHistory {
     pub(crate) may_be_copy: bool,
 }
 
-/// Returns whether a rule hides `original`, and no setting covers `column` of `table`.
+/// Returns whether `column` of `table` shows more of its values than a rule allows for `original`,
+/// without the user's consent.
 fn is_exposed(settings: &ColumnSettings, original: &Original, table: &str, column: &str) -> bool {
-    settings.is_hidden(&original.table, &original.column)
-        && !settings.is_hidden(table, column)
+    let Some(allowed_length) = settings.visible_length(&original.table, &original.column) else {
+        return false;
+    };
+    let length = settings.visible_length(table, column);
+    length.is_none_or(|length| length > allowed_length)
         && !settings.exposed.contains(&format!("{table}.{column}"))
 }
 
@@ -44,8 +48,8 @@ impl ColumnHistory {
     /// Notes the current columns of `table`.
     ///
     /// # Errors
-    /// They are its first ones, and a rule names a column that is not among them. That is probably
-    /// a mistyped name of a column which should be hidden.
+    /// The columns are the table's first ones, and a rule names a column that is not among them.
+    /// The rule probably has the mistyped name of a column which should be hidden.
     pub(crate) fn observe(
         &mut self,
         settings: &ColumnSettings,
@@ -70,6 +74,14 @@ impl ColumnHistory {
         self.fingerprint = settings.fingerprint(table, &names);
         self.names = names;
         Ok(())
+    }
+
+    /// Returns the known spelling of a column's name, for a database that ignores its case.
+    pub(crate) fn spelling(&self, name: &str) -> String {
+        let lower_case = name.to_lowercase();
+        let mut known_names = self.suspects.keys().chain(&self.names);
+        let known = known_names.find(|known| known.to_lowercase() == lower_case);
+        known.map_or(name, String::as_str).to_owned()
     }
 
     /// Notes that column `old` has, or may have, become `new`.
@@ -100,14 +112,28 @@ impl ColumnHistory {
             return;
         }
         for (known_table, columns) in known {
-            let shared = Vec::from_iter(columns.iter().filter(|name| self.names.contains(name)));
-            if 2 * shared.len() <= columns.len() {
+            let (shared, missing): (Vec<_>, Vec<_>) =
+                columns.iter().partition(|name| self.names.contains(name));
+            if shared.len() <= missing.len() {
                 continue;
             }
-            for column in shared {
+
+            // Pair each of the known table's columns with the columns that may have its values. If
+            // only hidden columns are missing, they may have been renamed along with the table.
+            let mut pairs = Vec::from_iter(shared.into_iter().map(|name| (name, name)));
+            if missing
+                .iter()
+                .all(|name| settings.is_hidden(known_table, name))
+            {
+                for new in self.names.iter().filter(|name| !columns.contains(name)) {
+                    pairs.extend(missing.iter().map(|old| (*old, new)));
+                }
+            }
+
+            for (old, column) in pairs {
                 let original = Original {
                     table: known_table.clone(),
-                    column: column.clone(),
+                    column: old.clone(),
                 };
                 if is_exposed(settings, &original, table, column) {
                     self.suspects.insert(column.clone(), original);
@@ -208,6 +234,41 @@ mod tests {
             history.note_copy(&settings, "s.t", &known);
             assert_eq!(history.check().is_err(), is_suspect, "{columns}");
         }
+    }
+
+    #[test]
+    fn hidden_column_may_have_been_renamed_along_with_its_table() {
+        let settings = excluding(&["*.email"]);
+        let columns = ["id", "name", "age", "email"].map(str::to_owned).to_vec();
+        let known = BTreeMap::from([("s.users".to_owned(), columns)]);
+
+        for (columns, is_suspect) in [
+            ("id name age address", true),
+            ("id name age", false),
+            ("id name email price", false),
+        ] {
+            let mut history = history(&settings, &[columns]);
+            history.may_be_copy = true;
+            history.note_copy(&settings, "s.t", &known);
+            assert_eq!(history.check().is_err(), is_suspect, "{columns}");
+        }
+    }
+
+    #[test]
+    fn truncation_does_not_cover_a_column_that_was_hidden_better() {
+        let masks = ["*.pin=stars:1", "*.zip=truncate:2", "*.note=truncate:200"];
+        let settings = settings(json!({"mask_columns": masks}));
+
+        assert!(history(&settings, &["id pin", "id note"]).check().is_err());
+        assert!(history(&settings, &["id zip", "id note"]).check().is_err());
+        assert_eq!(history(&settings, &["id note", "id zip"]).check(), Ok(()));
+    }
+
+    #[test]
+    fn statement_may_spell_a_column_in_another_case() {
+        let history = history(&excluding(&["s.t.email"]), &["id email"]);
+        assert_eq!(history.spelling("EMAIL"), "email");
+        assert_eq!(history.spelling("Other"), "Other");
     }
 
     #[test]

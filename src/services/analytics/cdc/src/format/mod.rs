@@ -35,7 +35,8 @@ pub(crate) enum FormatError {
     UnknownColumn(String),
     #[error(
         "column {new} may have the values of {old}, which is excluded or masked. Add it to \
-         --exclude-columns or --mask-columns, or to --expose-columns to capture it as it is"
+         --exclude-columns or --mask-columns with a rule that hides as much, or to \
+         --expose-columns to capture it as it is"
     )]
     Renamed { old: String, new: String },
     #[error("the envelope has no field {0} that could be added to its records")]

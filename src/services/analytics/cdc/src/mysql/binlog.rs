@@ -33,7 +33,7 @@ static FORMAT: LazyLock<FormatDescriptionEvent<'static>> =
 
 pub(super) struct Event {
     pub(super) header: BinlogEventHeader,
-    /// Without the checksum.
+    /// The bytes between the header and the checksum.
     pub(super) body: Bytes,
 }
 
@@ -48,12 +48,13 @@ impl Event {
 }
 
 fn read_exactly(source: impl io::Read, length: usize) -> io::Result<Bytes> {
-    let mut bytes = Vec::new();
     if length > MESSAGE_BYTES_MAX {
         return Err(io::Error::other(format!(
             "an event has {length} bytes, and the limit is {MESSAGE_BYTES_MAX}"
         )));
     }
+
+    let mut bytes = Vec::new();
     source.take(length as u64).read_to_end(&mut bytes)?;
     if bytes.len() == length {
         Ok(bytes.into())
@@ -66,23 +67,24 @@ fn read_exactly(source: impl io::Read, length: usize) -> io::Result<Bytes> {
 /// length, and a zlib stream.
 pub(super) fn inflate(bytes: &[u8]) -> io::Result<Bytes> {
     let (first, rest) = bytes.split_first().ok_or_else(malformed)?;
-    let (length, stream) = rest
-        .split_at_checked(usize::from(first & 7))
-        .ok_or_else(malformed)?;
-    read_exactly(
-        flate2::bufread::ZlibDecoder::new(stream),
-        length
-            .iter()
-            .fold(0, |sum, byte| sum << 8 | usize::from(*byte)),
-    )
+    let length_size = usize::from(first & 7);
+    let (length_bytes, stream) = rest.split_at_checked(length_size).ok_or_else(malformed)?;
+
+    let mut length = 0;
+    for byte in length_bytes {
+        length = length << 8 | usize::from(*byte);
+    }
+    read_exactly(flate2::bufread::ZlibDecoder::new(stream), length)
 }
 
+/// A connection on which the server sends its log.
 pub(super) struct Binlog {
     connection: Connection,
     has_checksums: bool,
     /// The rest of one of MySQL's compressed transactions.
     payload: Box<dyn BufRead>,
-    heard: Instant,
+    /// The deadline of the last call that returned an event.
+    last_event_at: Instant,
     /// The end of the last event.
     pub(super) coordinates: Coordinates,
     /// See [`Position::file_created`]. It is `None` between two files.
@@ -98,6 +100,7 @@ impl Binlog {
         position: &Position,
     ) -> io::Result<Self> {
         connection.try_query::<0>(REPLICA_SETTINGS)?;
+
         let Coordinates { file, offset, .. } = &position.coordinates;
         let request = match &position.gtids {
             Some(Gtids::MySql(gtids)) => serialized(
@@ -117,11 +120,12 @@ impl Binlog {
             ),
         };
         connection.command(&request)?;
+
         Ok(Self {
             connection,
             has_checksums: true,
             payload: Box::new(io::empty()),
-            heard: Instant::now(),
+            last_event_at: Instant::now(),
             coordinates: Coordinates::default(),
             file_created: None,
         })
@@ -134,80 +138,100 @@ impl Binlog {
     /// Returns the next event, or `None` at the deadline.
     pub(super) fn next(&mut self, deadline: Instant) -> io::Result<Option<Event>> {
         if !self.payload.fill_buf()?.is_empty() {
-            let header: BinlogEventHeader =
-                ParseBuf(&read_exactly(&mut self.payload, BinlogEventHeader::LEN)?).parse(())?;
-            let length = (header.event_size() as usize)
-                .checked_sub(BinlogEventHeader::LEN)
-                .ok_or_else(malformed)?;
-            self.heard = deadline;
-            return Ok(Some(Event {
-                header,
-                body: read_exactly(&mut self.payload, length)?,
-            }));
+            self.last_event_at = deadline;
+            return self.next_in_payload().map(Some);
         }
-        let event = match self.connection.receive(deadline)? {
-            Some(packet) if packet.is_empty() || is_eof(&packet) => {
-                return Err(io::Error::other("the server has ended the replication"));
-            }
-            Some(packet) => self.verify(Bytes::from(packet).slice(1..))?,
-            None if self.heard.elapsed() > SILENCE_MAX => {
+
+        let Some(packet) = self.connection.receive(deadline)? else {
+            if self.last_event_at.elapsed() > SILENCE_MAX {
                 return Err(io::Error::other("the server does not respond"));
             }
-            None => return Ok(None),
+            return Ok(None);
         };
-        self.heard = deadline;
+        if packet.is_empty() || is_eof(&packet) {
+            return Err(io::Error::other("the server has ended the replication"));
+        }
+
+        // A status byte precedes the event.
+        let event = self.verify(Bytes::from(packet).slice(1..))?;
+        self.last_event_at = deadline;
+        self.advance_past(&event)?;
+        if event.header.event_type() == Ok(EventType::TRANSACTION_PAYLOAD_EVENT) {
+            self.open_payload(&event)?;
+        }
+        Ok(Some(event))
+    }
+
+    /// Moves the coordinates to the end of `event`.
+    fn advance_past(&mut self, event: &Event) -> io::Result<()> {
         let end = event.header.log_pos();
-        let offset = &mut self.coordinates.offset;
+        let offset = self.coordinates.offset;
         match event.header.event_type() {
             Ok(EventType::ROTATE_EVENT) => {
                 let rotate: RotateEvent<'_> = event.parse()?;
                 self.coordinates = Coordinates::new(&rotate.name(), rotate.position())?;
                 self.file_created = None;
             }
-            // It covers the transactions that the server has skipped.
+            // A heartbeat covers the transactions that the server has skipped.
             Ok(EventType::HEARTBEAT_EVENT) if event.body == self.coordinates.file => {
-                *offset = (*offset).max(end.into())
+                self.coordinates.offset = offset.max(end.into());
             }
             Ok(EventType::HEARTBEAT_EVENT) => {}
-            // An event that is not at this place in the file has no offset. That of the others
-            // wraps in a file over 4 GiB.
-            _ if end != 0 => *offset += u64::from(end.wrapping_sub(*offset as u32)),
-            _ => {}
+            // An event that is not at this place in the file has no offset.
+            _ if end == 0 => {}
+            // The offset in the header wraps in a file over 4 GiB.
+            _ => self.coordinates.offset += u64::from(end.wrapping_sub(offset as u32)),
         }
-        if event.header.event_type() == Ok(EventType::TRANSACTION_PAYLOAD_EVENT) {
-            let payload: TransactionPayloadEvent<'_> = event.parse()?;
-            let bytes = Cursor::new(event.body.slice_ref(payload.payload_raw()));
-            self.payload = match payload.algorithm() {
-                TransactionPayloadCompressionType::NONE => Box::new(bytes),
-                TransactionPayloadCompressionType::ZSTD => {
-                    Box::new(BufReader::new(zstd::Decoder::with_buffer(bytes)?))
-                }
-            };
-        }
-        Ok(Some(event))
+        Ok(())
     }
 
+    /// Starts to read the events inside a compressed transaction.
+    fn open_payload(&mut self, event: &Event) -> io::Result<()> {
+        let payload: TransactionPayloadEvent<'_> = event.parse()?;
+        let bytes = Cursor::new(event.body.slice_ref(payload.payload_raw()));
+        self.payload = match payload.algorithm() {
+            TransactionPayloadCompressionType::NONE => Box::new(bytes),
+            TransactionPayloadCompressionType::ZSTD => {
+                Box::new(BufReader::new(zstd::Decoder::with_buffer(bytes)?))
+            }
+        };
+        Ok(())
+    }
+
+    /// Reads the next event of a compressed transaction. Such an event has no checksum.
+    fn next_in_payload(&mut self) -> io::Result<Event> {
+        let header_bytes = read_exactly(&mut self.payload, BinlogEventHeader::LEN)?;
+        let header: BinlogEventHeader = ParseBuf(&header_bytes).parse(())?;
+
+        let body_length = (header.event_size() as usize)
+            .checked_sub(BinlogEventHeader::LEN)
+            .ok_or_else(malformed)?;
+        let body = read_exactly(&mut self.payload, body_length)?;
+        Ok(Event { header, body })
+    }
+
+    /// Splits an event into its header and body, and checks its checksum.
     fn verify(&mut self, mut bytes: Bytes) -> io::Result<Event> {
         let header: BinlogEventHeader = ParseBuf(&bytes).parse(())?;
-        let content = bytes.len() - CHECKSUM_BYTES;
+        let checksum_start = bytes.len() - CHECKSUM_BYTES;
+
         if header.event_type() == Ok(EventType::FORMAT_DESCRIPTION_EVENT) {
-            // The algorithm precedes its checksum.
-            self.has_checksums = bytes[content - 1] == 1;
+            // The byte before this event's checksum names the algorithm for the whole file.
+            self.has_checksums = bytes[checksum_start - 1] == 1;
             self.file_created = Some(header.timestamp());
         } else if self.has_checksums {
-            let checksum = bytes.split_off(content);
+            let checksum = bytes.split_off(checksum_start);
             let mut crc = flate2::Crc::new();
             crc.update(&bytes);
-            if checksum != crc.sum().to_le_bytes()[..] || content < BinlogEventHeader::LEN {
+            if checksum != crc.sum().to_le_bytes()[..] || checksum_start < BinlogEventHeader::LEN {
                 return Err(io::Error::other(format!(
                     "the event at offset {} of {} is corrupt",
                     self.coordinates.offset, self.coordinates.file
                 )));
             }
         }
-        Ok(Event {
-            header,
-            body: bytes.slice(BinlogEventHeader::LEN..),
-        })
+
+        let body = bytes.slice(BinlogEventHeader::LEN..);
+        Ok(Event { header, body })
     }
 }

@@ -22,7 +22,7 @@ use super::ddl::Statement;
 use super::position::{Coordinates, Position};
 use super::server::{self, OpenServer, Server, Variables};
 use super::setup;
-use super::snapshots::Snapshots;
+use super::snapshots::{Destination, Snapshots};
 use super::stream::{Message, Rows, Stream};
 use super::table::Origin;
 use super::table_map::TableMap;
@@ -391,8 +391,12 @@ impl Capture {
 
             // A read sets its table's columns, so it must not come between the rows of one event.
             if self.open_rows.is_none() {
-                self.snapshots
-                    .write(&mut self.tables, &self.position, outputs, deadline)?;
+                let mut destination = Destination {
+                    tables: &mut self.tables,
+                    position: &self.position,
+                    outputs,
+                };
+                self.snapshots.write(&mut destination, deadline)?;
             }
             if self.is_between_transactions(stream) {
                 self.snapshots

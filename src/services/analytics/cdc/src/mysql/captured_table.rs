@@ -44,7 +44,7 @@ pub(super) struct StoredTable {
 /// What a worker keeps about a table only in memory.
 #[derive(Default)]
 pub(super) struct TableCache {
-    /// It rises with every event that makes rows which have been read unfit for writing.
+    /// A number that rises with every event that makes rows which have been read unfit for writing.
     pub(super) version: u64,
     /// The catalog's description, as of the last read of this version.
     pub(super) info: Option<Rc<TableInfo>>,
@@ -179,9 +179,9 @@ impl CapturedTable<'_> {
     /// Pauses the table because the log lacks the rows of a write. It is reloaded once no such
     /// write has come for a while.
     pub(super) fn pause_for_missing_rows(&mut self, reason: String) {
-        let may_read_again = settings(&self.shared.spec).auto_snapshot != Some(false);
+        let may_reload = settings(&self.shared.spec).auto_snapshot != Some(false);
         let is_retried = self.stored.waits_for(&Remedy::TableFixed);
-        if may_read_again && (self.stored.state.takes_changes() || is_retried) {
+        if may_reload && (self.stored.state.takes_changes() || is_retried) {
             self.pause(reason);
         } else {
             self.handle_unlogged(UnloggedChange::new(reason, Effect::ReplacesRows));
@@ -364,8 +364,11 @@ impl CapturedTable<'_> {
     }
 
     fn alter(&mut self, alteration: &Alteration, origin: &Origin<'_>) -> Result<()> {
-        for (old, new) in alteration.renamed_columns() {
-            self.topics.note_rename(&mut self.stored.state, old, new);
+        // Rules for columns match their exact names, but a statement can use any case.
+        let state = &mut self.stored.state;
+        for rename in &alteration.renames {
+            let old_name = state.columns.spelling(&rename.old_name);
+            self.topics.note_rename(state, &old_name, &rename.new_name);
         }
 
         if alteration.adds_cascade && !self.shared.allows_cascades {
@@ -404,7 +407,7 @@ impl CapturedTable<'_> {
             return Ok(());
         }
 
-        // This can fail, so it precedes all changes of the stored state.
+        // Defining the columns can fail, so it precedes all changes of the stored state.
         if has_new_columns && !self.define(&definition)? {
             self.forget_declaration();
             return Ok(());

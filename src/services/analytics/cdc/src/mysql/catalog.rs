@@ -75,6 +75,17 @@ pub(super) fn table_names(connection: &mut Connection) -> Result<Vec<String>> {
     Ok(names)
 }
 
+/// Returns a query that reads no row, and takes a table's metadata lock for its transaction.
+pub(super) fn lock_query(name: &str) -> String {
+    format!("SELECT 1 FROM {} WHERE FALSE", quoted(name))
+}
+
+/// Returns whether the server has a table that the user may see.
+pub(super) fn exists(connection: &mut Connection, name: &str) -> Result<bool> {
+    let rows = connection.query::<1>(&format!("SELECT 1 {}", rows_of("TABLES", name)))?;
+    Ok(!rows.is_empty())
+}
+
 /// Describes a table.
 ///
 /// # Errors

@@ -7,16 +7,13 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use tailwater_jobs::Outputs;
-
 use super::captured_table::CapturedTable;
-use super::catalog::{self, quoted};
+use super::catalog;
 use super::connection::{Connection, cells, failed};
 use super::keyset::Keyset;
 use super::position::Position;
 use super::server::Server;
-use super::snapshots::Read;
-use super::tables::Tables;
+use super::snapshots::{Destination, Read};
 use super::visibility::Watermark;
 use crate::Result;
 use crate::envelope::Change;
@@ -96,7 +93,7 @@ impl ChunkReader {
 
         // Take the metadata lock first. All DDL that the rows reflect then precedes the watermark,
         // so the stream passes it, and discards the chunk, before the chunk is due.
-        connection.execute(&format!("SELECT 1 FROM {} WHERE FALSE", quoted(&name)))?;
+        connection.execute(&catalog::lock_query(&name))?;
         let info = match &table.cache.info {
             Some(info) => Rc::clone(info),
             None => Rc::new(catalog::table(
@@ -129,13 +126,13 @@ impl ChunkReader {
         Ok(())
     }
 
-    /// Writes the waiting chunk if it is due, until `outputs` is full.
-    pub(super) fn write(
-        &mut self,
-        tables: &mut Tables,
-        position: &Position,
-        outputs: &mut Outputs,
-    ) -> Result<()> {
+    /// Writes the waiting chunk if it is due, until the outputs are full.
+    pub(super) fn write(&mut self, destination: &mut Destination<'_>) -> Result<()> {
+        let Destination {
+            tables,
+            position,
+            outputs,
+        } = destination;
         self.chunk.take_if(|chunk| !chunk.read.is_current(tables));
         let is_due = |chunk: &mut Chunk| {
             chunk.read.is_overtaken || chunk.read.watermark.is_reached(position)
@@ -156,8 +153,10 @@ impl Chunk {
     /// Returns false if rows are left because the outputs are full.
     fn write(&mut self, table: &mut CapturedTable<'_>) -> Result<bool> {
         let Self { read, rows } = self;
-        let snapshot = table.stored.state.snapshot();
-        let (Some(index), Some(snapshot)) = (&read.info.key_index, snapshot) else {
+        let Some(index) = &read.info.key_index else {
+            return Ok(true);
+        };
+        let Some(snapshot) = table.stored.state.snapshot() else {
             return Ok(true);
         };
         let keyset = Keyset::new(&read.table, &read.info.declaration, index);

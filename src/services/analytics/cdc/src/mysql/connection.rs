@@ -97,6 +97,23 @@ pub(super) fn serialized(message: &impl MySerialize) -> Vec<u8> {
     bytes
 }
 
+fn password_of(endpoint: &Endpoint) -> &str {
+    endpoint.password.as_ref().map_or("", |secret| &secret.0)
+}
+
+/// Masks a password with the nonce, and encrypts the result with the server's RSA key.
+fn encrypt_password(password: &[u8], nonce: &[u8], public_key: &[u8]) -> io::Result<Vec<u8>> {
+    let pairs = password.iter().zip(nonce.iter().cycle());
+    let masked = Vec::from_iter(pairs.map(|(byte, mask)| byte ^ mask));
+
+    // The library may also panic if the key is invalid.
+    match std::panic::catch_unwind(|| mysql_common::crypto::encrypt(&masked, public_key)) {
+        Ok(Ok(encrypted)) => Ok(encrypted),
+        _ => Err(malformed()),
+    }
+}
+
+/// Returns the proof of the password that an authentication plugin expects.
 fn scramble(plugin: &AuthPlugin<'_>, password: &str, nonce: &[u8]) -> io::Result<Vec<u8>> {
     let nonce = nonce.first_chunk().ok_or_else(malformed)?;
     let password = password.as_bytes();
@@ -127,31 +144,34 @@ pub(super) struct Connection {
 
 impl Connection {
     pub(super) fn open(endpoint: &Endpoint) -> Result<Self> {
-        let opened = Transport::connect(&endpoint.host, endpoint.port).and_then(|transport| {
-            let mut connection = Self {
-                transport,
-                codec: PacketCodec::default(),
-                packet: Vec::new(),
-                is_mariadb: false,
-                version: (0, 0, 0),
-            };
-            let deadline = Instant::now() + CONNECT_TIMEOUT;
-            let nonce = connection.handshake(endpoint, deadline)?;
-            connection.authenticate(endpoint, nonce, deadline)?;
-            let time_limit = if connection.is_mariadb {
-                "max_statement_time"
-            } else {
-                "max_execution_time"
-            };
-            connection.try_query::<0>(&format!("{SETTINGS}, {time_limit} = 0"))?;
-            Ok(connection)
-        });
-        opened.map_err(|error| {
+        Self::try_open(endpoint).map_err(|error| {
             JobError::Unavailable(format!(
                 "cannot connect to MySQL at {}:{}: {error}",
                 endpoint.host, endpoint.port
             ))
         })
+    }
+
+    fn try_open(endpoint: &Endpoint) -> io::Result<Self> {
+        let mut connection = Self {
+            transport: Transport::connect(&endpoint.host, endpoint.port)?,
+            codec: PacketCodec::default(),
+            packet: Vec::new(),
+            is_mariadb: false,
+            version: (0, 0, 0),
+        };
+
+        let deadline = Instant::now() + CONNECT_TIMEOUT;
+        let nonce = connection.handshake(endpoint, deadline)?;
+        connection.authenticate(endpoint, nonce, deadline)?;
+
+        let time_limit = if connection.is_mariadb {
+            "max_statement_time"
+        } else {
+            "max_execution_time"
+        };
+        connection.try_query::<0>(&format!("{SETTINGS}, {time_limit} = 0"))?;
+        Ok(connection)
     }
 
     /// Responds to the server's greeting, and returns its nonce.
@@ -163,6 +183,7 @@ impl Connection {
             .maria_db_server_version_parsed()
             .or(greeting.server_version_parsed())
             .unwrap_or_default();
+
         let mut flags = CapabilityFlags::CLIENT_LONG_PASSWORD
             | CapabilityFlags::CLIENT_PROTOCOL_41
             | CapabilityFlags::CLIENT_SECURE_CONNECTION
@@ -170,27 +191,22 @@ impl Connection {
             | CapabilityFlags::CLIENT_PLUGIN_AUTH;
         if endpoint.tls.is_some() {
             flags |= CapabilityFlags::CLIENT_SSL;
-            self.send(&serialized(&SslRequest::new(
-                flags,
-                MESSAGE_BYTES_MAX as u32,
-                CollationId::UTF8MB4_GENERAL_CI as u8,
-            )))?;
-            self.transport.start_tls(
-                endpoint,
-                greeting
-                    .capabilities()
-                    .contains(CapabilityFlags::CLIENT_SSL),
-            )?;
+            let collation = CollationId::UTF8MB4_GENERAL_CI as u8;
+            let request = SslRequest::new(flags, MESSAGE_BYTES_MAX as u32, collation);
+            self.send(&serialized(&request))?;
+
+            let is_offered = greeting
+                .capabilities()
+                .contains(CapabilityFlags::CLIENT_SSL);
+            self.transport.start_tls(endpoint, is_offered)?;
         }
+
+        // If the user has another plugin, the server requests a switch afterwards.
         let plugin = greeting
             .auth_plugin()
             .filter(|plugin| *plugin == AuthPlugin::CachingSha2Password)
             .unwrap_or(AuthPlugin::MysqlNativePassword);
-        let proof = scramble(
-            &plugin,
-            endpoint.password.as_ref().map_or("", |secret| &secret.0),
-            &greeting.nonce(),
-        )?;
+        let proof = scramble(&plugin, password_of(endpoint), &greeting.nonce())?;
         let response = HandshakeResponse::new(
             Some(proof),
             self.version,
@@ -205,14 +221,16 @@ impl Connection {
         Ok(greeting.nonce())
     }
 
+    /// Responds to the server's authentication requests until it accepts the user.
     fn authenticate(
         &mut self,
         endpoint: &Endpoint,
         mut nonce: Vec<u8>,
         deadline: Instant,
     ) -> io::Result<()> {
-        let password = endpoint.password.as_ref().map_or("", |secret| &secret.0);
+        let password = password_of(endpoint);
         let terminated = [password.as_bytes(), &[0]].concat();
+
         while Instant::now() < deadline {
             match &self.response(deadline)?[..] {
                 [OK, ..] => return Ok(()),
@@ -223,25 +241,14 @@ impl Connection {
                 }
                 [AUTH_MORE_DATA, FAST_AUTH_SUCCESS] => {}
                 [AUTH_MORE_DATA, PERFORM_FULL_AUTH] if endpoint.tls.is_some() => {
-                    self.send(&terminated)?
+                    self.send(&terminated)?;
                 }
                 [AUTH_MORE_DATA, PERFORM_FULL_AUTH] if terminated.len() > RSA_MESSAGE_BYTES_MAX => {
                     return Err(io::Error::other("a password of this length needs TLS"));
                 }
                 [AUTH_MORE_DATA, PERFORM_FULL_AUTH] => self.send(&[REQUEST_PUBLIC_KEY])?,
                 [AUTH_MORE_DATA, key @ ..] if key.len() <= PUBLIC_KEY_BYTES_MAX => {
-                    let masked = Vec::from_iter(
-                        terminated
-                            .iter()
-                            .zip(nonce.iter().cycle())
-                            .map(|(byte, mask)| byte ^ mask),
-                    );
-                    // The library may also panic if the key is invalid.
-                    let encrypt = || mysql_common::crypto::encrypt(&masked, key);
-                    let Ok(Ok(encrypted)) = std::panic::catch_unwind(encrypt) else {
-                        return Err(malformed());
-                    };
-                    self.send(&encrypted)?;
+                    self.send(&encrypt_password(&terminated, &nonce, key)?)?;
                 }
                 _ => return Err(malformed()),
             }
@@ -283,11 +290,13 @@ impl Connection {
                 return Ok(None);
             }
         }
+
         let packet = std::mem::take(&mut self.packet);
         let [ERROR, low, high, rest @ ..] = &packet[..] else {
             return Ok(Some(packet));
         };
-        // An SQLSTATE may precede it.
+
+        // An SQLSTATE may precede the message.
         let message = rest
             .strip_prefix(b"#")
             .and_then(|state_and_message| state_and_message.get(5..))
@@ -303,6 +312,7 @@ impl Connection {
         self.command(&[&[Command::COM_QUERY as u8], sql.as_bytes()].concat())?;
         let deadline = Instant::now() + QUERY_TIMEOUT;
         let has_rows = self.response(deadline)?.first() != Some(&OK);
+
         // The definitions of the columns come first.
         while has_rows && !is_eof(&self.response(deadline)?) {}
         Ok(has_rows)
@@ -325,6 +335,7 @@ impl Connection {
     pub(super) fn try_query<const N: usize>(&mut self, sql: &str) -> io::Result<Vec<[String; N]>> {
         let has_rows = self.start(sql)?;
         let deadline = Instant::now() + QUERY_TIMEOUT;
+
         let mut rows = Vec::new();
         let mut bytes = 0;
         while has_rows
@@ -335,10 +346,11 @@ impl Connection {
             if bytes > RESULT_BYTES_MAX {
                 return Err(io::Error::other("the result of a query is too large"));
             }
+
             let mut rest = ParseBuf(&packet);
             rows.push(std::array::from_fn(|_| {
-                String::from_utf8_lossy(rest.checked_eat_lenenc_str().unwrap_or_default())
-                    .into_owned()
+                let value = rest.checked_eat_lenenc_str().unwrap_or_default();
+                String::from_utf8_lossy(value).into_owned()
             }));
         }
         Ok(rows)
@@ -361,7 +373,7 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        // This only keeps a complaint out of the server's log.
+        // This message only keeps a complaint out of the server's log.
         let _ = self.command(&[Command::COM_QUIT as u8]);
     }
 }

@@ -1,6 +1,6 @@
 //! Reads a table without a key, in one consistent snapshot.
 //!
-//! Its rows have no identity, so a change that is both in the snapshot and in the stream would
+//! Such rows have no identity, so a change that is both in the snapshot and in the stream would
 //! count twice. The scan therefore needs its exact place in the log. It starts a snapshot between
 //! two watermarks, and tries again if a change of the table lies between them. Once it is placed,
 //! its rows are written alongside all later changes. After a restart it begins again.
@@ -16,7 +16,7 @@ use super::connection::{Connection, cells, error_code, failed, is_eof};
 use super::keyset::selection;
 use super::position::Position;
 use super::server::Server;
-use super::snapshots::Read;
+use super::snapshots::{Destination, Read};
 use super::tables::Tables;
 use super::visibility::Watermark;
 use crate::Result;
@@ -73,7 +73,7 @@ impl Scanner {
         let watermark = before.extend_to_snapshot(&mut connection)?;
 
         // DDL that slips in before this lock is later in the stream, and restarts the scan there.
-        connection.execute(&format!("SELECT 1 FROM {} WHERE FALSE", quoted(name)))?;
+        connection.execute(&catalog::lock_query(name))?;
         let info = Rc::new(catalog::table(
             &mut connection,
             name,
@@ -95,11 +95,14 @@ impl Scanner {
     /// Places the scan if the stream has reached it, and writes some of its rows.
     pub(super) fn write(
         &mut self,
-        tables: &mut Tables,
-        position: &Position,
-        outputs: &mut Outputs,
+        destination: &mut Destination<'_>,
         deadline: Instant,
     ) -> Result<()> {
+        let Destination {
+            tables,
+            position,
+            outputs,
+        } = destination;
         let Some(mut scan) = self.scan.take() else {
             return Ok(());
         };
@@ -139,7 +142,7 @@ impl Scanner {
         outputs: &mut Outputs,
     ) {
         let blocks_others = |scan: &mut Scan| {
-            let probe = format!("SELECT 1 FROM {} WHERE FALSE", quoted(&scan.read.table));
+            let probe = catalog::lock_query(&scan.read.table);
             let result = control.try_query::<0>(&probe);
             result.is_err_and(|error| error_code(&error) == Some(LOCK_WAIT_TIMEOUT))
         };

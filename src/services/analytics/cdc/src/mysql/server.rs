@@ -100,11 +100,8 @@ pub(super) struct Variables(BTreeMap<String, String>);
 impl Variables {
     pub(super) fn load(connection: &mut Connection) -> Result<Self> {
         let rows = connection.query("SHOW GLOBAL VARIABLES")?;
-        Ok(Self(
-            rows.into_iter()
-                .map(|[name, value]| (name, value))
-                .collect(),
-        ))
+        let pairs = rows.into_iter().map(|[name, value]| (name, value));
+        Ok(Self(pairs.collect()))
     }
 
     pub(super) fn get(&self, name: &str) -> &str {
@@ -131,47 +128,55 @@ impl Variables {
     /// Returns the statements that make the server log all changes in full.
     pub(super) fn fixes(&self, is_mariadb: bool) -> Vec<String> {
         let mut fixes = Vec::new();
+
+        // These options take effect only at startup.
         let replicated = if self.get("log_replica_updates").is_empty() {
             "log_slave_updates"
         } else {
             "log_replica_updates"
         };
-        for (option, reason) in [
+        let startup_options = [
             ("log_bin", "changes are read from the binary log"),
             (
                 replicated,
                 "if it is or becomes a replica, its log would lack the replicated changes",
             ),
-        ]
-        .into_iter()
-        .filter(|(option, _)| self.get(option) == "OFF")
-        {
-            fixes.push(format!(
-                "-- add {option} to the server's option file, and restart it: {reason}"
-            ));
+        ];
+        for (option, reason) in startup_options {
+            if self.get(option) == "OFF" {
+                fixes.push(format!(
+                    "-- add {option} to the server's option file, and restart it: {reason}"
+                ));
+            }
         }
+
         for (name, value) in [
             ("binlog_format", "ROW"),
             ("binlog_row_image", "FULL"),
             ("binlog_row_metadata", "FULL"),
             ("binlog_row_value_options", ""),
         ] {
-            if ![value, ""].contains(&self.get(name)) {
-                fixes.push(match is_mariadb {
-                    true => format!(
-                        "SET GLOBAL {name} = '{value}'; -- also in the option file; then \
-                         reconnect the applications"
-                    ),
-                    false if name == "binlog_row_metadata" => {
-                        format!("SET PERSIST {name} = '{value}';")
-                    }
-                    false => format!(
-                        "SET PERSIST {name} = '{value}'; -- then reconnect the applications"
-                    ),
-                });
+            let current = self.get(name);
+            if !current.is_empty() && current != value {
+                fixes.push(set_statement(name, value, is_mariadb));
             }
         }
         fixes
+    }
+}
+
+/// Returns the statement that sets a global variable, with the further steps as a comment.
+fn set_statement(name: &str, value: &str, is_mariadb: bool) -> String {
+    if is_mariadb {
+        format!(
+            "SET GLOBAL {name} = '{value}'; -- also in the option file; then reconnect the \
+             applications"
+        )
+    } else if name == "binlog_row_metadata" {
+        // Sessions have no copy of this variable.
+        format!("SET PERSIST {name} = '{value}';")
+    } else {
+        format!("SET PERSIST {name} = '{value}'; -- then reconnect the applications")
     }
 }
 
@@ -237,6 +242,7 @@ pub(super) fn current_position(
         server: variables.identity(),
         ..Position::default()
     };
+
     if connection.is_mariadb {
         position.coordinates = mariadb_snapshot_point(connection)?;
         let Coordinates { file, offset, .. } = &position.coordinates;
@@ -319,9 +325,11 @@ pub(super) fn locate(
             return gap("the binary log has been reset, or has lost its end");
         }
         return Ok(());
-    } else if !identifies_replicas {
+    }
+    if !identifies_replicas {
         return gap("the database is another server, and the job has no GTIDs");
     }
+
     position.server = variables.identity();
     position.coordinates = Coordinates::default();
     position.file_created = None;
@@ -339,14 +347,21 @@ fn committing_gtids(connection: &mut Connection) -> Result<String> {
 
 /// Sets the sizes in a status that has a position.
 pub(super) fn measure(files: &[Coordinates], status: &mut SourceStatus) {
-    let sum = |sizes: &mut dyn Iterator<Item = u64>| sizes.fold(0, u64::saturating_add);
     status.end_position = files.last().map(Coordinates::packed);
-    status.retained_bytes = Some(sum(&mut files.iter().map(|file| file.offset)));
-    status.unread_bytes = status.position.map(|at| {
-        sum(&mut files
-            .iter()
-            .map(|file| file.packed().saturating_sub(at).min(file.offset)))
-    });
+
+    let sizes = files.iter().map(|file| file.offset);
+    status.retained_bytes = Some(sizes.fold(0, u64::saturating_add));
+    status.unread_bytes = status.position.map(|position| bytes_after(files, position));
+}
+
+/// Returns the size of the log after a packed position.
+fn bytes_after(files: &[Coordinates], position: u64) -> u64 {
+    let mut bytes: u64 = 0;
+    for file in files {
+        let unread = file.packed().saturating_sub(position).min(file.offset);
+        bytes = bytes.saturating_add(unread);
+    }
+    bytes
 }
 
 /// Completes a stored status with the current sizes and risks.
@@ -358,21 +373,24 @@ pub(crate) fn log_status(endpoints: &[Endpoint], status: &mut SourceStatus) -> R
     } = Server::choose(endpoints)?;
     let files = files(&mut connection)?;
     measure(&files, status);
-    if files
-        .first()
-        .zip(status.position)
-        .is_some_and(|(first, at)| (1..first.number.into()).contains(&(at >> 32)))
+
+    // The upper half of a packed position is the number of its file, or 0 if that is unknown.
+    if let Some(oldest) = files.first()
+        && let Some(position) = status.position
+        && (1..u64::from(oldest.number)).contains(&(position >> 32))
     {
         status
             .warnings
             .push("the server has purged the binary log at the job's position".to_owned());
     }
+
     if let Ok(seconds @ 1..DAY_SECONDS) = variables.get("binlog_expire_logs_seconds").parse() {
         status.warnings.push(format!(
             "binlog_expire_logs_seconds is {seconds}, so the job needs a new snapshot if it stops \
              for longer"
         ));
     }
+
     if variables.get("sync_binlog") != "1" {
         status.warnings.push(
             "sync_binlog is not 1, so the job needs a new snapshot if the database server loses \

@@ -14,7 +14,7 @@ use super::server::{LogStatus, OpenServer, Server, Variables};
 use super::visibility::{has_committed_xa, has_process_privilege};
 use crate::Result;
 use crate::endpoint::Endpoint;
-use crate::job_type::settings;
+use crate::job_type::{requested_tables, settings};
 use crate::transport::QUERY_TIMEOUT;
 
 /// The errors for a missing privilege: on a database, for a command, on a table, on a column, and a
@@ -24,14 +24,13 @@ const ACCESS_DENIED: [u16; 5] = [1044, 1045, 1142, 1143, 1227];
 /// Interprets an attempt, which shows the privileges including those of roles. Other errors of the
 /// server do not matter.
 fn is_denied<T>(attempt: io::Result<T>) -> Result<bool> {
-    attempt.map_or_else(
-        |error| {
-            error_code(&error)
-                .map(|code| ACCESS_DENIED.contains(&code))
-                .ok_or_else(|| failed(error))
-        },
-        |_| Ok(false),
-    )
+    let Err(error) = attempt else {
+        return Ok(false);
+    };
+    match error_code(&error) {
+        Some(code) => Ok(ACCESS_DENIED.contains(&code)),
+        None => Err(failed(error)),
+    }
 }
 
 /// Returns the statements that grant the user what it lacks.
@@ -138,13 +137,15 @@ pub(super) fn require(fixes: &[String]) -> Result<()> {
 /// Fails with the statements that an administrator must run, unless the server is ready.
 ///
 /// The tables that the settings name must be fit for capture, except those that the `old` settings
-/// have too. Such a table, or one that a pattern selects, is paused instead.
+/// have too. Such a table, or one that a pattern selects, is paused instead, unless its snapshot is
+/// being requested.
 pub(crate) fn prepare(endpoints: &[Endpoint], spec: &JobSpec, old: Option<&JobSpec>) -> Result<()> {
     let cdc = settings(spec);
     let rules = table_rules(spec)?;
     let old_rules = old.map(table_rules).transpose()?;
     let is_new = |name: &&str| old_rules.as_ref().is_none_or(|old| !old.selects(name));
-    let new_tables = Vec::from_iter(rules.named_tables().filter(is_new));
+    let mut new_tables = Vec::from_iter(rules.named_tables().filter(is_new));
+    new_tables.extend(requested_tables(spec, old));
 
     let mut open = Server::choose(endpoints)?;
     if open.variables.get("binlog_row_metadata").is_empty() {

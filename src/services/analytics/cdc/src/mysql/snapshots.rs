@@ -77,7 +77,15 @@ impl Read {
     }
 }
 
-/// At most one chunk and one scan at a time. Tables take turns, so a large one delays no other.
+/// The tables to which rows are written, at the stream's current position.
+pub(super) struct Destination<'a> {
+    pub(super) tables: &'a mut Tables,
+    pub(super) position: &'a Position,
+    pub(super) outputs: &'a mut Outputs,
+}
+
+/// The reads in flight: at most one chunk and one scan. Tables are read in round-robin order, so a
+/// large one delays no other.
 pub(super) struct Snapshots {
     server: Server,
     chunks: ChunkReader,
@@ -180,19 +188,17 @@ impl Snapshots {
         self.scanner.is_running()
     }
 
-    /// Writes the rows that belong at `position`, until `outputs` is full.
+    /// Writes the rows that belong at the stream's position, until the outputs are full.
     ///
     /// # Errors
     /// The schema registry is unavailable, or the server has sent a malformed row.
     pub(super) fn write(
         &mut self,
-        tables: &mut Tables,
-        position: &Position,
-        outputs: &mut Outputs,
+        destination: &mut Destination<'_>,
         deadline: Instant,
     ) -> Result<()> {
-        self.chunks.write(tables, position, outputs)?;
-        self.scanner.write(tables, position, outputs, deadline)
+        self.chunks.write(destination)?;
+        self.scanner.write(destination, deadline)
     }
 
     /// Ends a scan that keeps another session from altering its table.

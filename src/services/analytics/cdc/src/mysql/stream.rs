@@ -32,15 +32,18 @@ const QUERY_COMPRESSED: u8 = 165;
 const WRITE_ROWS_COMPRESSED: u8 = 166;
 const UPDATE_ROWS_COMPRESSED: u8 = 167;
 const DELETE_ROWS_COMPRESSED: u8 = 168;
-/// The flag of its GTID event for a single statement.
+/// The flag of MariaDB's GTID event for a single statement.
 const STANDALONE: u8 = 1;
 /// The flag for the first phase of an XA transaction.
 const PREPARED_XA: u8 = 64;
 /// The bit of MariaDB's SQL mode `EMPTY_STRING_IS_NULL`.
 const EMPTY_STRING_IS_NULL: u64 = 1 << 32;
+/// The size of the sequence number, the domain and the flags that start MariaDB's GTID event.
+const GTID_FIELDS_BYTES: usize = 13;
 /// The log has an XID as two strings of up to 64 bytes in hexadecimal, and a number.
 const XID_BYTES_MAX: usize = 320;
 
+/// What the log has shown of a transaction so far.
 #[derive(Default)]
 pub(super) struct Transaction {
     pub(super) gtid: Option<String>,
@@ -49,12 +52,12 @@ pub(super) struct Transaction {
     pub(super) thread: Option<u32>,
     /// The changes so far of each captured table.
     pub(super) changes: BTreeMap<String, u64>,
-    /// Whether it has an explicit end. Otherwise it is one statement.
+    /// Whether the transaction has an explicit end. Otherwise it is one statement.
     is_explicit: bool,
     xid: Option<String>,
-    /// Whether it has the changes of an XA transaction, which can still be rolled back.
+    /// Whether the changes are those of an XA transaction, which can still be rolled back.
     pub(super) is_xa: bool,
-    /// Whether it is the `XA COMMIT` of a transaction.
+    /// Whether the transaction is the `XA COMMIT` of an earlier one.
     pub(super) is_xa_commit: bool,
     /// The offset of its first event.
     offset: u64,
@@ -72,13 +75,15 @@ impl Transaction {
     /// Returns the message for its last event, unless that is a rollback.
     fn end(&mut self, has_two_phases: bool) -> Message {
         let xid = self.xid.take().unwrap_or_default();
-        match self.is_xa {
-            true if has_two_phases => Message::Prepare(xid),
-            true => Message::Complete {
+        if !self.is_xa {
+            Message::Other
+        } else if has_two_phases {
+            Message::Prepare(xid)
+        } else {
+            Message::Complete {
                 xid,
                 is_committed: true,
-            },
-            false => Message::Other,
+            }
         }
     }
 }
@@ -88,6 +93,28 @@ enum Operation {
     Insert,
     Update,
     Delete,
+}
+
+impl Operation {
+    /// Returns what an event does to its rows, unless it has none.
+    fn of(event: &Event) -> Option<Self> {
+        use EventType as Type;
+
+        match event.header.event_type().map_err(u8::from) {
+            Ok(Type::WRITE_ROWS_EVENT | Type::WRITE_ROWS_EVENT_V1) | Err(WRITE_ROWS_COMPRESSED) => {
+                Some(Self::Insert)
+            }
+            Ok(
+                Type::UPDATE_ROWS_EVENT
+                | Type::UPDATE_ROWS_EVENT_V1
+                | Type::PARTIAL_UPDATE_ROWS_EVENT,
+            )
+            | Err(UPDATE_ROWS_COMPRESSED) => Some(Self::Update),
+            Ok(Type::DELETE_ROWS_EVENT | Type::DELETE_ROWS_EVENT_V1)
+            | Err(DELETE_ROWS_COMPRESSED) => Some(Self::Delete),
+            _ => None,
+        }
+    }
 }
 
 /// The unread rows of an event.
@@ -106,19 +133,26 @@ impl Rows {
     fn new(event: &Event, operation: Operation) -> Option<Self> {
         let mut body = ParseBuf(&event.body);
         let kind = event.header.event_type_raw();
-        // Two bytes of flags follow the ID.
-        let table_id = body.checked_eat_u64_le()? % (1 << 48);
         let is_compressed = kind >= WRITE_ROWS_COMPRESSED;
+
+        // The ID has six bytes, and two bytes of flags follow it.
+        let table_id = body.checked_eat_u64_le()? % (1 << 48);
+
+        // Version 2 of the event has extra data, whose length includes its own two bytes.
         if !is_compressed && kind >= EventType::WRITE_ROWS_EVENT as u8 {
-            let extra = body.checked_eat_u16_le()?.checked_sub(2)?;
-            body.checked_eat(extra.into())?;
+            let extra_bytes = body.checked_eat_u16_le()?.checked_sub(2)?;
+            body.checked_eat(extra_bytes.into())?;
         }
+
+        // Each row image has a bitmap of the columns that are present.
         let width = body.checked_eat_lenenc_int()? as usize;
+        let image_count = if operation == Operation::Update { 2 } else { 1 };
         let mut is_full = kind != EventType::PARTIAL_UPDATE_ROWS_EVENT as u8;
-        for _ in 0..=u8::from(operation == Operation::Update) {
+        for _ in 0..image_count {
             let present = body.checked_eat(width.div_ceil(8))?;
             is_full &= (0..width).all(|column| is_set(present, column));
         }
+
         Some(Self {
             table_id,
             index: 0,
@@ -129,6 +163,7 @@ impl Rows {
         })
     }
 
+    /// Returns the next row's change, or `None` after the last.
     pub(super) fn next(
         &mut self,
         map: &TableMap,
@@ -137,21 +172,27 @@ impl Rows {
             return Err(io::Error::other(
                 "a session has changed binlog_row_image or binlog_row_value_options",
             ));
-        } else if std::mem::take(&mut self.is_compressed) {
+        }
+        if std::mem::take(&mut self.is_compressed) {
             self.data = inflate(&self.data)?;
         }
+        if self.data.is_empty() {
+            return Ok(None);
+        }
+
         let data = &mut ParseBuf(&self.data);
         let change = match self.operation {
-            _ if data.is_empty() => return Ok(None),
             Operation::Insert => Change::Insert(map.row(data)?),
             Operation::Update => Change::Update(Some(map.row(data)?), map.row(data)?),
             Operation::Delete => Change::Delete(map.row(data)?),
         };
-        (self.data, self.index) = (self.data.slice_ref(data.0), self.index + 1);
+        self.data = self.data.slice_ref(data.0);
+        self.index += 1;
         Ok(Some(change))
     }
 }
 
+/// The meaning of an event for the capture.
 pub(super) enum Message {
     Begin,
     TableMap(Event),
@@ -159,9 +200,9 @@ pub(super) enum Message {
     Statement(Statement),
     /// Some logged rows of this transaction have been undone.
     Rollback,
-    /// The end of the first phase of an XA transaction, and its outcome. A commit in one phase has
-    /// only the latter.
+    /// The end of the first phase of the XA transaction with this XID.
     Prepare(String),
+    /// The outcome of an XA transaction. A commit in one phase has no `Prepare` before it.
     Complete {
         xid: String,
         is_committed: bool,
@@ -181,10 +222,11 @@ pub(super) struct Stream {
     pub(super) transaction: Transaction,
     /// The start of the last event.
     pub(super) event_offset: u64,
-    /// Its size, after MySQL's decompression.
+    /// The size of the last event, after MySQL's decompression.
     pub(super) event_bytes: usize,
     collations: Collations,
     is_open: bool,
+    /// Whether the last event has ended its transaction, so that [`Message::End`] comes next.
     is_ending: bool,
 }
 
@@ -219,26 +261,24 @@ impl Stream {
             self.is_open = false;
             return Ok(Some(Message::End));
         }
+
         self.event_offset = self.binlog.coordinates.offset;
-        self.binlog
-            .next(deadline)?
-            .map(|event| self.interpret(event))
-            .transpose()
+        let Some(event) = self.binlog.next(deadline)? else {
+            return Ok(None);
+        };
+        self.event_bytes = event.body.len();
+        self.interpret(event).map(Some)
     }
 
     fn interpret(&mut self, event: Event) -> io::Result<Message> {
         use EventType as Type;
-        self.event_bytes = event.body.len();
-        let rows = |operation| {
-            Rows::new(&event, operation)
-                .map(Message::Rows)
-                .ok_or_else(malformed)
-        };
-        let ignored = if self.is_open {
-            Message::Other
-        } else {
-            Message::Idle
-        };
+
+        if let Some(operation) = Operation::of(&event) {
+            let rows = Rows::new(&event, operation).ok_or_else(malformed)?;
+            return Ok(Message::Rows(rows));
+        }
+
+        // The library does not know MariaDB's own types, so they appear as errors.
         match event.header.event_type().map_err(u8::from) {
             Ok(Type::GTID_EVENT | Type::GTID_TAGGED_LOG_EVENT | Type::ANONYMOUS_GTID_EVENT)
             | Err(GTID) => {
@@ -252,23 +292,10 @@ impl Stream {
             Ok(Type::EXECUTE_LOAD_QUERY_EVENT) => {
                 let load = event.parse::<ExecuteLoadQueryEvent<'_>>()?;
                 let session = self.session(&event, &load.schema());
-                Ok(Message::Statement(Statement::parse(
-                    &load.query(),
-                    &session,
-                )))
+                let statement = Statement::parse(&load.query(), &session);
+                Ok(Message::Statement(statement))
             }
             Ok(Type::TABLE_MAP_EVENT) => Ok(Message::TableMap(event)),
-            Ok(Type::WRITE_ROWS_EVENT | Type::WRITE_ROWS_EVENT_V1) | Err(WRITE_ROWS_COMPRESSED) => {
-                rows(Operation::Insert)
-            }
-            Ok(
-                Type::UPDATE_ROWS_EVENT
-                | Type::UPDATE_ROWS_EVENT_V1
-                | Type::PARTIAL_UPDATE_ROWS_EVENT,
-            )
-            | Err(UPDATE_ROWS_COMPRESSED) => rows(Operation::Update),
-            Ok(Type::DELETE_ROWS_EVENT | Type::DELETE_ROWS_EVENT_V1)
-            | Err(DELETE_ROWS_COMPRESSED) => rows(Operation::Delete),
             Ok(kind @ (Type::XID_EVENT | Type::XA_PREPARE_LOG_EVENT)) => {
                 self.is_ending = true;
                 let has_two_phases =
@@ -281,31 +308,9 @@ impl Stream {
                 self.transaction.gtid = None;
                 Ok(Message::Rollback)
             }
-            Ok(
-                Type::ROTATE_EVENT
-                | Type::FORMAT_DESCRIPTION_EVENT
-                | Type::STOP_EVENT
-                | Type::HEARTBEAT_EVENT
-                | Type::PREVIOUS_GTIDS_EVENT
-                | Type::ROWS_QUERY_EVENT
-                | Type::TRANSACTION_PAYLOAD_EVENT
-                | Type::VIEW_CHANGE_EVENT
-                | Type::INTVAR_EVENT
-                | Type::RAND_EVENT
-                | Type::BEGIN_LOAD_QUERY_EVENT
-                | Type::APPEND_BLOCK_EVENT
-                | Type::DELETE_FILE_EVENT
-                | Type::USER_VAR_EVENT,
-            )
-            | Err(ANNOTATE_ROWS | BINLOG_CHECKPOINT | GTID_LIST | START_ENCRYPTION) => Ok(ignored),
-            _ if event
-                .header
-                .flags()
-                .contains(EventFlags::LOG_EVENT_IGNORABLE_F) =>
-            {
-                Ok(ignored)
-            }
-            _ => Ok(Message::Unknown(event.header.event_type_raw())),
+            _ if !is_ignorable(&event) => Ok(Message::Unknown(event.header.event_type_raw())),
+            _ if self.is_open => Ok(Message::Other),
+            _ => Ok(Message::Idle),
         }
     }
 
@@ -349,89 +354,118 @@ impl Stream {
 
         // The statements that the server generates are UTF-8 in any case.
         let encoding = client_encoding.filter(|_| str::from_utf8(&bytes).is_err());
-        let text = encoding
-            .unwrap_or(encoding_rs::UTF_8)
-            .decode_without_bom_handling(&bytes)
-            .0;
+        let encoding = encoding.unwrap_or(encoding_rs::UTF_8);
+        let (text, _) = encoding.decode_without_bom_handling(&bytes);
 
-        let transaction = &mut self.transaction;
-        let (verb, xid) = split_xa(&text)?;
-        transaction.thread = Some(query.thread_id());
-        transaction.is_explicit |= text == "BEGIN" || verb == "START";
-        transaction.is_xa |= verb == "START";
-        transaction.is_xa_commit |= verb == "COMMIT";
-        self.is_ending = !transaction.is_explicit
-            || [&*text, verb]
-                .iter()
-                .any(|word| matches!(*word, "COMMIT" | "ROLLBACK"));
-        Ok(match (&*text, verb) {
-            ("BEGIN", _) => Message::Other,
-            ("COMMIT", _) => transaction.end(false),
-            (_, "START" | "END") => {
-                transaction.xid = Some(xid.to_owned());
-                Message::Other
-            }
-            (_, "COMMIT" | "ROLLBACK") => Message::Complete {
-                xid: xid.to_owned(),
-                is_committed: verb == "COMMIT",
-            },
-            _ if text.starts_with("ROLLBACK") => Message::Rollback,
-            _ => Message::Statement(Statement::parse(&text, &session)),
-        })
+        self.transaction.thread = Some(query.thread_id());
+        self.interpret_statement(&text, &session)
     }
+
+    /// Returns the message for a statement, and notes whether it starts or ends a transaction.
+    fn interpret_statement(&mut self, text: &str, session: &Session) -> io::Result<Message> {
+        let (xa_verb, xid) = split_xa(text)?;
+        let transaction = &mut self.transaction;
+        transaction.is_explicit |= text == "BEGIN" || xa_verb == "START";
+        transaction.is_xa |= xa_verb == "START";
+        transaction.is_xa_commit |= xa_verb == "COMMIT";
+
+        let is_end = |word: &str| matches!(word, "COMMIT" | "ROLLBACK");
+        self.is_ending = !transaction.is_explicit || is_end(text) || is_end(xa_verb);
+
+        let message = if text == "BEGIN" {
+            Message::Other
+        } else if text == "COMMIT" {
+            transaction.end(false)
+        } else if matches!(xa_verb, "START" | "END") {
+            transaction.xid = Some(xid.to_owned());
+            Message::Other
+        } else if is_end(xa_verb) {
+            Message::Complete {
+                xid: xid.to_owned(),
+                is_committed: xa_verb == "COMMIT",
+            }
+        } else if text.starts_with("ROLLBACK") {
+            Message::Rollback
+        } else {
+            Message::Statement(Statement::parse(text, session))
+        };
+        Ok(message)
+    }
+}
+
+/// Returns whether an event is known to change no rows, or says so in its flags.
+fn is_ignorable(event: &Event) -> bool {
+    use EventType as Type;
+
+    let is_known = matches!(
+        event.header.event_type().map_err(u8::from),
+        Ok(Type::ROTATE_EVENT
+            | Type::FORMAT_DESCRIPTION_EVENT
+            | Type::STOP_EVENT
+            | Type::HEARTBEAT_EVENT
+            | Type::PREVIOUS_GTIDS_EVENT
+            | Type::ROWS_QUERY_EVENT
+            | Type::TRANSACTION_PAYLOAD_EVENT
+            | Type::VIEW_CHANGE_EVENT
+            | Type::INTVAR_EVENT
+            | Type::RAND_EVENT
+            | Type::BEGIN_LOAD_QUERY_EVENT
+            | Type::APPEND_BLOCK_EVENT
+            | Type::DELETE_FILE_EVENT
+            | Type::USER_VAR_EVENT)
+            | Err(ANNOTATE_ROWS | BINLOG_CHECKPOINT | GTID_LIST | START_ENCRYPTION)
+    );
+    let flags = event.header.flags();
+    is_known || flags.contains(EventFlags::LOG_EVENT_IGNORABLE_F)
 }
 
 /// Returns the verb and the XID of an XA statement. Both are empty for any other.
 fn split_xa(text: &str) -> io::Result<(&str, &str)> {
-    match text
-        .strip_prefix("XA ")
-        .and_then(|rest| rest.split_once(' '))
-    {
-        Some((_, xid)) if xid.len() > XID_BYTES_MAX => Err(malformed()),
-        parts => Ok(parts.unwrap_or_default()),
+    let Some(rest) = text.strip_prefix("XA ") else {
+        return Ok(("", ""));
+    };
+
+    let (verb, xid) = rest.split_once(' ').unwrap_or_default();
+    if xid.len() > XID_BYTES_MAX {
+        return Err(malformed());
     }
+    Ok((verb, xid))
 }
 
+/// Returns the transaction that a GTID event starts.
 fn begin(event: &Event) -> io::Result<Transaction> {
     let server_id = event.header.server_id();
-    let (gtid, commit_micros, flags) = match event.header.event_type() {
-        Ok(EventType::ANONYMOUS_GTID_EVENT) => (
-            None,
-            event
-                .parse::<AnonymousGtidEvent>()?
-                .0
-                .original_commit_timestamp(),
-            STANDALONE,
-        ),
+    let mut transaction = Transaction {
+        server_id,
+        ..Transaction::default()
+    };
+
+    match event.header.event_type() {
+        Ok(EventType::ANONYMOUS_GTID_EVENT) => {
+            let anonymous: AnonymousGtidEvent = event.parse()?;
+            transaction.commit_micros = anonymous.0.original_commit_timestamp().cast_signed();
+        }
         Ok(_) => {
             let id: GtidEvent = event.parse()?;
+            let source = Uuid::from_bytes(id.sid());
             let tag = id.tag().map(|tag| format!(":{tag}")).unwrap_or_default();
-            (
-                Some(format!("{}{tag}:{}", Uuid::from_bytes(id.sid()), id.gno())),
-                id.original_commit_timestamp(),
-                STANDALONE,
-            )
+            transaction.gtid = Some(format!("{source}{tag}:{}", id.gno()));
+            transaction.commit_micros = id.original_commit_timestamp().cast_signed();
         }
+        // MariaDB's event also takes the place of MySQL's statements BEGIN and XA START.
         Err(_) => {
-            let mut body = ParseBuf(event.body.get(..13).ok_or_else(malformed)?);
-            let sequence = body.eat_u64_le();
-            let domain = body.eat_u32_le();
-            let flags = body.eat_u8();
-            (
-                Some(format!("{domain}-{server_id}-{sequence}")),
-                u64::from(event.header.timestamp()) * 1_000_000,
-                flags,
-            )
+            let mut fields = ParseBuf(event.body.get(..GTID_FIELDS_BYTES).ok_or_else(malformed)?);
+            let sequence = fields.eat_u64_le();
+            let domain = fields.eat_u32_le();
+            let flags = fields.eat_u8();
+
+            transaction.gtid = Some(format!("{domain}-{server_id}-{sequence}"));
+            transaction.commit_micros = i64::from(event.header.timestamp()) * 1_000_000;
+            transaction.is_explicit = flags & STANDALONE == 0;
+            transaction.is_xa = flags & PREPARED_XA != 0;
         }
-    };
-    Ok(Transaction {
-        gtid,
-        commit_micros: commit_micros.cast_signed(),
-        server_id,
-        is_explicit: flags & STANDALONE == 0,
-        is_xa: flags & PREPARED_XA != 0,
-        ..Transaction::default()
-    })
+    }
+    Ok(transaction)
 }
 
 #[cfg(test)]

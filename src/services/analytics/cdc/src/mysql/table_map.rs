@@ -27,49 +27,46 @@ impl TypeMetadata {
     fn new(event: &TableMapEvent<'_>) -> io::Result<Self> {
         let common = OptionalMetaExtractor::new(event.iter_optional_meta())?;
         let count = event.columns_count() as usize;
-        let mut all = Self {
+        let collations = common.iter_charset().take(count);
+        let label_collations = common.iter_enum_and_set_charset().take(count);
+        let mut metadata = Self {
             signs: common.iter_signedness().collect(),
-            collations: common
-                .iter_charset()
-                .take(count)
-                .collect::<io::Result<_>>()?,
-            label_collations: common
-                .iter_enum_and_set_charset()
-                .take(count)
-                .collect::<io::Result<_>>()?,
+            collations: collations.collect::<io::Result<_>>()?,
+            label_collations: label_collations.collect::<io::Result<_>>()?,
             ..Self::default()
         };
+
+        // The extractor does not cover labels and geometries.
         for field in event.iter_optional_meta() {
             match field? {
                 OptionalMetadataField::EnumStrValue(columns) => {
-                    for labels in columns.iter_values() {
-                        all.enums.push_back(
-                            labels?
-                                .values()
-                                .iter()
-                                .map(|label| label.value_raw().to_vec())
-                                .collect(),
-                        );
+                    for column in columns.iter_values() {
+                        let column = column?;
+                        let labels = column
+                            .values()
+                            .iter()
+                            .map(|label| label.value_raw().to_vec());
+                        metadata.enums.push_back(labels.collect());
                     }
                 }
                 OptionalMetadataField::SetStrValue(columns) => {
-                    for labels in columns.iter_values() {
-                        all.sets.push_back(
-                            labels?
-                                .values()
-                                .iter()
-                                .map(|label| label.value_raw().to_vec())
-                                .collect(),
-                        );
+                    for column in columns.iter_values() {
+                        let column = column?;
+                        let labels = column
+                            .values()
+                            .iter()
+                            .map(|label| label.value_raw().to_vec());
+                        metadata.sets.push_back(labels.collect());
                     }
                 }
                 OptionalMetadataField::GeometryType(columns) => {
-                    all.geometries = columns.iter_geometry_types().collect::<io::Result<_>>()?
+                    let geometries = columns.iter_geometry_types();
+                    metadata.geometries = geometries.collect::<io::Result<_>>()?;
                 }
                 _ => {}
             }
         }
-        Ok(all)
+        Ok(metadata)
     }
 
     /// Returns the type of the next column, unless it is unknown.
@@ -84,20 +81,18 @@ impl TypeMetadata {
             metadata: [first, second],
         } = *storage;
         let is_unsigned = column_type.is_numeric_type() && self.signs.pop_front()?;
+
         let has_charset = column_type.is_character_type()
             || column_type == ColumnType::MYSQL_TYPE_VECTOR
             || is_mariadb && column_type == ColumnType::MYSQL_TYPE_GEOMETRY;
-        let charset = match column_type.is_enum_or_set_type() {
-            true => collations.get(&self.label_collations.pop_front()?)?,
-            false if has_charset => collations.get(&self.collations.pop_front()?)?,
-            false => "",
+        let charset: &str = if column_type.is_enum_or_set_type() {
+            collations.get(&self.label_collations.pop_front()?)?
+        } else if has_charset {
+            collations.get(&self.collations.pop_front()?)?
+        } else {
+            ""
         };
-        let decode = |labels: Vec<Vec<u8>>| {
-            labels
-                .iter()
-                .map(|label| Some(Kind::Text(encoding(charset)?).text(label)?.into_owned()))
-                .collect::<Option<_>>()
-        };
+
         let integer = |bytes| Kind::Integer { bytes, is_unsigned };
         Some(match column_type {
             ColumnType::MYSQL_TYPE_TINY => integer(1),
@@ -117,8 +112,12 @@ impl TypeMetadata {
             ColumnType::MYSQL_TYPE_TIME2 if first <= 6 => Kind::Time(first),
             ColumnType::MYSQL_TYPE_DATETIME2 if first <= 6 => Kind::DateTime(first),
             ColumnType::MYSQL_TYPE_TIMESTAMP2 if first <= 6 => Kind::Timestamp(first),
-            ColumnType::MYSQL_TYPE_ENUM => Kind::Enum(decode(self.enums.pop_front()?)?),
-            ColumnType::MYSQL_TYPE_SET => Kind::Set(decode(self.sets.pop_front()?)?),
+            ColumnType::MYSQL_TYPE_ENUM => {
+                Kind::Enum(decode_labels(&self.enums.pop_front()?, charset)?)
+            }
+            ColumnType::MYSQL_TYPE_SET => {
+                Kind::Set(decode_labels(&self.sets.pop_front()?, charset)?)
+            }
             ColumnType::MYSQL_TYPE_JSON => Kind::Json,
             ColumnType::MYSQL_TYPE_VECTOR => Kind::Vector,
             ColumnType::MYSQL_TYPE_GEOMETRY => match self.geometries.pop_front()? {
@@ -131,10 +130,31 @@ impl TypeMetadata {
     }
 }
 
+/// Returns the labels of an enum or a set as text, unless one is not valid in `charset`.
+fn decode_labels(labels: &[Vec<u8>], charset: &str) -> Option<Vec<String>> {
+    let mut decoded = Vec::new();
+    for label in labels {
+        let kind = Kind::Text(encoding(charset)?);
+        decoded.push(kind.text(label)?.into_owned());
+    }
+    Some(decoded)
+}
+
+/// Returns the encoding of the column at `index`, unless its type is unknown.
+fn storage_of(event: &TableMapEvent<'_>, index: usize) -> Option<Storage> {
+    let metadata = event.get_column_metadata(index)?;
+    let byte = |position: usize| metadata.get(position).copied().unwrap_or(0);
+    Some(Storage {
+        column_type: event.get_column_type(index).ok()??,
+        metadata: [byte(0), byte(1)],
+    })
+}
+
 /// The layout of a table's rows.
 pub(super) struct TableMap {
     pub(super) definition: Definition,
-    /// It ends with the hidden columns that some indexes add, which `definition` lacks.
+    /// The logged columns. They end with the hidden columns that some indexes add, which
+    /// `definition` lacks.
     stored: Vec<(Storage, Kind)>,
 }
 
@@ -150,35 +170,28 @@ impl TableMap {
         let common = OptionalMetaExtractor::new(event.iter_optional_meta())?;
         let mut types = TypeMetadata::new(event)?;
         let mut names = common.iter_column_name();
+
         let mut columns = Vec::new();
         let mut stored = Vec::new();
         for (index, is_nullable) in event.null_bitmask().iter().by_vals().enumerate() {
-            let name = names
-                .next()
-                .ok_or_else(|| io::Error::other("binlog_row_metadata was not FULL"))??
-                .name()
-                .into_owned();
+            let Some(name) = names.next() else {
+                return Err(io::Error::other("binlog_row_metadata was not FULL"));
+            };
+            let name = name?.name().into_owned();
             let unknown = || {
                 io::Error::other(format!(
                     "column {name} has an unknown type or character set"
                 ))
             };
-            let metadata = event.get_column_metadata(index).ok_or_else(unknown)?;
-            let storage = Storage {
-                column_type: event
-                    .get_column_type(index)
-                    .ok()
-                    .flatten()
-                    .ok_or_else(unknown)?,
-                metadata: [0, 1].map(|index| metadata.get(index).copied().unwrap_or(0)),
-            };
-            let kind = match types
+
+            let storage = storage_of(event, index).ok_or_else(unknown)?;
+            let mut kind = types
                 .next(&storage, collations, is_mariadb)
-                .ok_or_else(unknown)?
-            {
-                Kind::Binary => declared(&name).unwrap_or(Kind::Binary),
-                other => other,
-            };
+                .ok_or_else(unknown)?;
+            if kind == Kind::Binary {
+                kind = declared(&name).unwrap_or(Kind::Binary);
+            }
+
             stored.push((storage, kind.clone()));
             columns.push(Column {
                 name,
@@ -186,24 +199,26 @@ impl TableMap {
                 is_nullable,
             });
         }
-        while columns
-            .pop_if(|column| {
-                column.name.starts_with(if is_mariadb {
-                    "DB_ROW_HASH_"
-                } else {
-                    "!hidden!"
-                })
-            })
-            .is_some()
-        {}
-        let key = common
-            .iter_primary_key()
-            .map(|position| {
-                Some(position? as usize)
-                    .filter(|index| *index < columns.len())
-                    .ok_or_else(malformed)
-            })
-            .collect::<io::Result<_>>()?;
+
+        let hidden_prefix = if is_mariadb {
+            "DB_ROW_HASH_"
+        } else {
+            "!hidden!"
+        };
+        let is_hidden = |column: &Column| column.name.starts_with(hidden_prefix);
+        while columns.last().is_some_and(is_hidden) {
+            columns.pop();
+        }
+
+        let mut key = Vec::new();
+        for index in common.iter_primary_key() {
+            let index = index? as usize;
+            if index >= columns.len() {
+                return Err(malformed());
+            }
+            key.push(index);
+        }
+
         Ok(Self {
             definition: Definition { columns, key },
             stored,
@@ -219,13 +234,15 @@ impl TableMap {
         let nulls = data
             .checked_eat(self.width().div_ceil(8).max(1))
             .ok_or_else(malformed)?;
+
         let mut cells = Vec::with_capacity(self.width());
         for (index, (storage, kind)) in self.stored.iter().enumerate() {
-            cells.push(if is_set(nulls, index) {
-                None
+            if is_set(nulls, index) {
+                cells.push(None);
             } else {
-                Some(storage.read(kind, data).ok_or_else(malformed)?.into())
-            });
+                let value = storage.read(kind, data).ok_or_else(malformed)?;
+                cells.push(Some(value.into()));
+            }
         }
         cells.truncate(self.definition.columns.len());
         Ok(cells)

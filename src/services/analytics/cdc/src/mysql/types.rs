@@ -29,7 +29,7 @@ pub(super) struct Definition {
     pub(super) key: Vec<usize>,
 }
 
-/// A column's type. Those of times have the number of fractional digits.
+/// A column's type. The types of times have the number of fractional digits.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) enum Kind {
     Integer { bytes: u8, is_unsigned: bool },
@@ -82,6 +82,7 @@ pub(super) fn encoding(charset: &str) -> Option<Charset> {
     similar_encoding(charset).filter(|_| !differs).map(Charset)
 }
 
+/// Returns the encoding that is closest to a character set.
 pub(super) fn similar_encoding(charset: &str) -> Option<&'static Encoding> {
     let label = match charset {
         "utf8mb4" | "utf8mb3" | "ascii" | "binary" => "utf-8",
@@ -116,7 +117,7 @@ impl Kind {
     /// Returns the expression that gives a column's [`Cell`].
     pub(super) fn selection(&self, column: &str) -> String {
         match self {
-            // This removes the padding of ZEROFILL.
+            // Arithmetic removes the padding of ZEROFILL.
             Self::Integer { .. } | Self::Decimal { .. } => format!("{column} + 0"),
             // The server would round a FLOAT to six digits.
             Self::Float | Self::Double => format!("{column} * 1e0"),
@@ -125,11 +126,10 @@ impl Kind {
         }
     }
 
+    /// Returns the schema of the type's values in records.
     pub(super) fn schema(&self, decimals: DecimalMode) -> Schema {
         let named = |kind: Type, name| kind.named(&format!("io.debezium.{name}"));
-        let allowed = |labels: &[String]| {
-            Vec::from_iter(labels.iter().map(|label| label.replace(',', r"\,"))).join(",")
-        };
+
         match self {
             Self::Integer { bytes, is_unsigned } => match bytes + u8::from(*is_unsigned) {
                 1 => Type::Int8.required(),
@@ -157,23 +157,13 @@ impl Kind {
             Self::Timestamp(_) => Type::String.named(ZONED_TIMESTAMP),
             Self::Text(_) | Self::Inet => Type::String.required(),
             Self::Binary => Type::Bytes.required(),
-            Self::Enum(labels) => Type::String.named(ENUM).with("allowed", allowed(labels)),
+            Self::Enum(labels) => Type::String.named(ENUM).with("allowed", label_list(labels)),
             Self::Set(labels) => {
-                named(Type::String, "data.EnumSet").with("allowed", allowed(labels))
+                named(Type::String, "data.EnumSet").with("allowed", label_list(labels))
             }
             Self::Json => named(Type::String, "data.Json"),
             Self::Point => Schema::point(),
-            Self::Geometry => {
-                let fields = [
-                    ("wkb", Type::Bytes.required()),
-                    ("srid", Type::Int32.optional()),
-                    ("extensions", Type::StringMap.optional()),
-                ];
-                Schema {
-                    version: Some(2),
-                    ..named(Type::of_fields(fields), "data.geometry.Geometry")
-                }
-            }
+            Self::Geometry => geometry_schema(),
             Self::Vector => named(
                 Type::Array(Box::new(Type::Float.required())),
                 "data.FloatVector",
@@ -193,119 +183,128 @@ impl Kind {
                 Some(hex::encode(bytes).into())
             }
             // The server does not follow RFC 5952.
-            Self::Inet => Some(
-                str::from_utf8(bytes)
-                    .ok()?
-                    .parse::<std::net::IpAddr>()
-                    .ok()?
-                    .to_string()
-                    .into(),
-            ),
+            Self::Inet => {
+                let address: std::net::IpAddr = str::from_utf8(bytes).ok()?.parse().ok()?;
+                Some(address.to_string().into())
+            }
             _ => str::from_utf8(bytes).ok().map(Into::into),
         }
     }
 
-    /// Returns `None` if the schema cannot hold the value. The zero date is null.
+    /// Converts a value from the form that a query returns. Returns `None` if the schema cannot
+    /// hold the value. The zero date is null.
     pub(super) fn parse<'a>(&self, bytes: &'a [u8], decimals: DecimalMode) -> Option<Datum<'a>> {
         let text = || str::from_utf8(bytes).ok();
-        Some(match (self, decimals) {
-            (Self::Integer { .. } | Self::Year, _) => Datum::Integer(text()?.parse().ok()?),
-            (Self::Float, _) => Datum::Float(text()?.parse().ok()?),
-            (Self::Double, _) | (Self::Decimal { .. }, DecimalMode::Double) => {
-                Datum::Double(text()?.parse().ok()?)
-            }
-            (Self::Decimal { scale, .. }, DecimalMode::Precise) => {
-                let (unscaled, actual) =
-                    text()?.parse::<BigDecimal>().ok()?.into_bigint_and_scale();
-                (actual == i64::from(*scale))
-                    .then(|| Datum::Bytes(unscaled.to_signed_bytes_be()))?
-            }
-            (Self::Bits(1), _) => Datum::Boolean(bytes != [0]),
-            (Self::Bits(_), _) => Datum::Bytes(bytes.iter().rev().copied().collect()),
-            (Self::Date | Self::DateTime(_) | Self::Timestamp(_), _)
-                if bytes.iter().all(|byte| b"0-:. ".contains(byte)) =>
-            {
+
+        Some(match self {
+            Self::Integer { .. } | Self::Year => Datum::Integer(text()?.parse().ok()?),
+            Self::Float => Datum::Float(text()?.parse().ok()?),
+            Self::Double => Datum::Double(text()?.parse().ok()?),
+            Self::Decimal { scale, .. } => decimal(text()?, *scale, decimals)?,
+            Self::Bits(1) => Datum::Boolean(bytes != [0]),
+            Self::Bits(_) => Datum::Bytes(bytes.iter().rev().copied().collect()),
+
+            Self::Date | Self::DateTime(_) | Self::Timestamp(_) if is_zero_date(bytes) => {
                 Datum::Null
             }
-            (Self::Date, _) => Datum::Integer(unix_micros(text()?)? / DAY_MICROS),
-            (Self::Time(_), _) => Datum::Integer(duration_micros(text()?)?),
-            (Self::DateTime(..=3), _) => Datum::Integer(unix_micros(text()?)? / 1000),
-            (Self::DateTime(_), _) => Datum::Integer(unix_micros(text()?)?),
-            (Self::Timestamp(_), _) => Datum::Text((text()?.replace(' ', "T") + "Z").into()),
-            (Self::Binary, _) => Datum::Bytes(bytes.to_vec()),
-            (Self::Point | Self::Geometry, _) => geometry(bytes, *self == Self::Point)?,
-            (Self::Vector, _) => Datum::List(
-                bytes
-                    .as_chunks()
-                    .0
-                    .iter()
-                    .map(|chunk| Datum::Float(f32::from_le_bytes(*chunk)))
-                    .collect(),
-            ),
-            (
-                Self::Decimal { .. }
-                | Self::Text(_)
-                | Self::Enum(_)
-                | Self::Set(_)
-                | Self::Json
-                | Self::Uuid
-                | Self::Inet,
-                _,
-            ) => Datum::Text(self.text(bytes)?),
+            Self::Date => Datum::Integer(unix_micros(text()?)? / DAY_MICROS),
+            Self::Time(_) => Datum::Integer(duration_micros(text()?)?),
+            Self::DateTime(..=3) => Datum::Integer(unix_micros(text()?)? / 1000),
+            Self::DateTime(_) => Datum::Integer(unix_micros(text()?)?),
+            Self::Timestamp(_) => Datum::Text((text()?.replace(' ', "T") + "Z").into()),
+
+            Self::Binary => Datum::Bytes(bytes.to_vec()),
+            Self::Point | Self::Geometry => geometry(bytes, *self == Self::Point)?,
+            Self::Vector => vector(bytes),
+            Self::Text(_) | Self::Enum(_) | Self::Set(_) | Self::Json | Self::Uuid | Self::Inet => {
+                Datum::Text(self.text(bytes)?)
+            }
         })
     }
+}
+
+/// Returns the labels of an enum or a set in the form of the schema parameter `allowed`.
+fn label_list(labels: &[String]) -> String {
+    let escaped = labels.iter().map(|label| label.replace(',', r"\,"));
+    Vec::from_iter(escaped).join(",")
+}
+
+fn geometry_schema() -> Schema {
+    let fields = Type::of_fields([
+        ("wkb", Type::Bytes.required()),
+        ("srid", Type::Int32.optional()),
+        ("extensions", Type::StringMap.optional()),
+    ]);
+    Schema {
+        version: Some(2),
+        ..fields.named("io.debezium.data.geometry.Geometry")
+    }
+}
+
+/// Converts a decimal. A precise one must have exactly the column's `scale`.
+fn decimal(text: &str, scale: u8, mode: DecimalMode) -> Option<Datum<'_>> {
+    match mode {
+        DecimalMode::String => Some(text.into()),
+        DecimalMode::Double => Some(Datum::Double(text.parse().ok()?)),
+        DecimalMode::Precise => {
+            let number: BigDecimal = text.parse().ok()?;
+            let (unscaled, actual_scale) = number.into_bigint_and_scale();
+            (actual_scale == i64::from(scale)).then(|| Datum::Bytes(unscaled.to_signed_bytes_be()))
+        }
+    }
+}
+
+fn is_zero_date(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| b"0-:. ".contains(byte))
 }
 
 /// Parses `[-]H:MM:SS[.F]`.
 fn duration_micros(text: &str) -> Option<i64> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let seconds = whole
-        .trim_start_matches('-')
-        .splitn(3, ':')
-        .try_fold(0, |sum, part| {
-            Some(sum * 60 + i64::from(part.parse::<u16>().ok()?))
-        })?;
-    let micros = seconds * 1_000_000 + format!("{fraction:0<6.6}").parse::<i64>().ok()?;
-    Some(if text.starts_with('-') {
-        -micros
-    } else {
-        micros
-    })
+    let mut seconds = 0;
+    for part in whole.trim_start_matches('-').splitn(3, ':') {
+        seconds = seconds * 60 + i64::from(part.parse::<u16>().ok()?);
+    }
+
+    let fraction_micros: i64 = format!("{fraction:0<6.6}").parse().ok()?;
+    let sign = if text.starts_with('-') { -1 } else { 1 };
+    Some(sign * (seconds * 1_000_000 + fraction_micros))
 }
 
 /// Parses `YYYY-MM-DD[ HH:MM:SS[.F]]`.
 fn unix_micros(text: &str) -> Option<i64> {
     let (date, time) = text.split_once(' ').unwrap_or((text, "0"));
-    date.parse::<NaiveDate>()
-        .ok()?
-        .and_hms_opt(0, 0, 0)?
-        .and_utc()
-        .timestamp_micros()
-        .checked_add(duration_micros(time)?)
+    let date: NaiveDate = date.parse().ok()?;
+    let midnight_micros = date.and_hms_opt(0, 0, 0)?.and_utc().timestamp_micros();
+    midnight_micros.checked_add(duration_micros(time)?)
+}
+
+/// Parses little-endian floats.
+fn vector(bytes: &[u8]) -> Datum<'static> {
+    let (items, _) = bytes.as_chunks::<4>();
+    let floats = items.iter().map(|item| f32::from_le_bytes(*item));
+    Datum::List(floats.map(Datum::Float).collect())
 }
 
 /// Parses an SRID, followed by OGC's well-known binary format in little-endian order.
 fn geometry(bytes: &[u8], is_point: bool) -> Option<Datum<'static>> {
     let (srid, wkb) = bytes.split_first_chunk()?;
-    let mut fields = Vec::new();
-    if is_point {
-        fields.extend(
-            wkb.last_chunk::<16>()?
-                .as_chunks()
-                .0
-                .iter()
-                .map(|chunk| Datum::Double(f64::from_le_bytes(*chunk))),
-        );
+    let srid = match i32::from_le_bytes(*srid) {
+        0 => Datum::Null,
+        srid => Datum::Integer(srid.into()),
+    };
+    let wkb_field = Datum::Bytes(wkb.to_vec());
+    if !is_point {
+        return Some(Datum::List(vec![wkb_field, srid, Datum::Null]));
     }
-    let srid = i32::from_le_bytes(*srid);
-    fields.extend([
-        Datum::Bytes(wkb.to_vec()),
-        if srid == 0 {
-            Datum::Null
-        } else {
-            Datum::Integer(srid.into())
-        },
-    ]);
-    fields.extend((!is_point).then_some(Datum::Null));
-    Some(Datum::List(fields))
+
+    // A point ends with its two coordinates.
+    let (rest, y) = wkb.split_last_chunk()?;
+    let x = rest.last_chunk()?;
+    Some(Datum::List(vec![
+        Datum::Double(f64::from_le_bytes(*x)),
+        Datum::Double(f64::from_le_bytes(*y)),
+        wkb_field,
+        srid,
+    ]))
 }

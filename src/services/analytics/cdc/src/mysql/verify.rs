@@ -17,17 +17,21 @@ use crate::table_state::{KeyRange, TableState};
 use crate::topic::TopicWriter;
 use crate::verify::SourceRows;
 
-/// Passes the records of all rows of the table `name` to `rows`.
+/// Passes the records of all rows of the table `name` to `rows`. Returns false if the table does
+/// not exist.
 pub(crate) fn read_table(
     context: &ProcessorContext,
     name: &str,
     topic: &str,
     rows: &mut SourceRows,
-) -> Result<()> {
+) -> Result<bool> {
     let spec = &context.setup.spec;
     let server =
         Server::choose(&server::endpoints(settings(spec), &context.setup.secrets)?)?.server;
     let mut connection = chunks::connect(&server)?;
+    if !catalog::exists(&mut connection, name)? {
+        return Ok(false);
+    }
     let info = catalog::table(&mut connection, name, true)?;
 
     let shared = Shared {
@@ -70,7 +74,7 @@ pub(crate) fn read_table(
         while let Some(packet) = connection.next_row().map_err(failed)? {
             add_row(rows, &packet)?;
         }
-        return Ok(());
+        return Ok(true);
     };
 
     let keyset = Keyset::new(name, &info.declaration, index);
@@ -89,7 +93,7 @@ pub(crate) fn read_table(
             add_row(rows, packet)?;
         }
         let Some(after) = chunk.covered else {
-            return Ok(());
+            return Ok(true);
         };
         let last = chunk.last_key;
         remaining = Some(KeyRange { after, last });

@@ -37,11 +37,11 @@ pub(super) struct Watermark {
 }
 
 enum Visible {
-    /// Those that start before this point.
+    /// The transactions that start before this point.
     Before(Coordinates),
-    /// Those with these GTIDs.
+    /// The transactions with these GTIDs.
     Executed(GtidSet),
-    /// All, except the XA commits from this point on.
+    /// All transactions, except the XA commits from this point on.
     AllButXaFrom(Coordinates),
 }
 

@@ -15,7 +15,7 @@ use super::server::{self, Server};
 use super::stream::{Message, Stream};
 use crate::Result;
 
-/// The memory for the changes of all transactions. Those that do not fit are read again.
+/// The memory for the changes of all transactions. Changes that do not fit are read again.
 const HELD_BYTES_MAX: usize = 16 << 20;
 /// The prepared transactions that are remembered. Further ones need a search.
 const PREPARED_MAX: usize = 1000;
@@ -69,7 +69,8 @@ pub(super) enum Replayed {
 /// The XA transactions of a stream.
 pub(super) struct XaTransactions {
     server: Server,
-    /// It differs from that of the stream, which the server would otherwise disconnect.
+    /// The ID for reading the log again. With the main stream's ID, the server would disconnect
+    /// that stream.
     replica_id: u32,
     collations: Collations,
     /// The changes of the stream's open transaction, unless they do not fit.
@@ -110,63 +111,82 @@ impl XaTransactions {
                 self.open = Some(HeldChanges::default());
                 return Ok(Some(message));
             }
-            Message::Prepare(xid) => {
-                self.forget(&xid, position);
-                if position.prepared.len() < PREPARED_MAX {
-                    position
-                        .prepared
-                        .insert(xid.clone(), stream.transaction_start());
-                }
-                if let Some(mut changes) = self.open.take() {
-                    changes.bytes += MESSAGE_OVERHEAD_BYTES + xid.len();
-                    if self.held_bytes + changes.bytes <= HELD_BYTES_MAX {
-                        self.held_bytes += changes.bytes;
-                        self.held.insert(xid, changes);
-                    }
-                }
-            }
+            Message::Prepare(xid) => self.prepare(xid, stream, position),
             Message::Complete {
                 xid,
                 is_committed: false,
             } => self.forget(&xid, position),
             Message::Complete { xid, .. } => {
-                let (changes, start) = if stream.transaction.is_xa {
-                    (self.open.take(), Some(stream.transaction_start()))
-                } else {
-                    (self.release(&xid), position.prepared.get(&xid).cloned())
-                };
-                let replay = match (changes, start) {
-                    (Some(changes), _) => Replay::Memory(changes.messages),
-                    (None, Some(start)) => self.read_again(start)?,
-                    (None, None) => self.search(0, stream)?,
-                };
+                let replay = self.find_changes(&xid, stream, position)?;
                 self.committed = Some((xid, replay));
             }
             _ if stream.transaction.is_xa && is_change(&message) => {
-                self.hold(message, stream.event_bytes)
+                self.hold(message, stream.event_bytes);
             }
             _ => return Ok(Some(message)),
         }
         Ok(None)
     }
 
-    fn hold(&mut self, message: Message, event_bytes: usize) {
-        if let Some(open) = &mut self.open {
-            open.bytes += MESSAGE_OVERHEAD_BYTES
-                + match message {
-                    Message::Statement(_) => event_bytes * STATEMENT_EXPANSION,
-                    _ => event_bytes,
-                };
-            open.messages.push_back(message);
+    /// Remembers the start of the transaction that has just been prepared, and keeps its changes in
+    /// memory if they fit.
+    fn prepare(&mut self, xid: String, stream: &Stream, position: &mut Position) {
+        self.forget(&xid, position);
+        if position.prepared.len() < PREPARED_MAX {
+            let start = stream.transaction_start();
+            position.prepared.insert(xid.clone(), start);
         }
-        self.open
-            .take_if(|open| self.held_bytes + open.bytes > HELD_BYTES_MAX);
+
+        let Some(mut changes) = self.open.take() else {
+            return;
+        };
+        changes.bytes += MESSAGE_OVERHEAD_BYTES + xid.len();
+        if self.held_bytes + changes.bytes <= HELD_BYTES_MAX {
+            self.held_bytes += changes.bytes;
+            self.held.insert(xid, changes);
+        }
+    }
+
+    /// Returns the cheapest source of the changes of the transaction that has just committed.
+    fn find_changes(&mut self, xid: &str, stream: &Stream, position: &Position) -> Result<Replay> {
+        // A commit in one phase ends the open transaction itself.
+        if stream.transaction.is_xa {
+            return match self.open.take() {
+                Some(changes) => Ok(Replay::Memory(changes.messages)),
+                None => self.read_again(stream.transaction_start()),
+            };
+        }
+
+        if let Some(changes) = self.release(xid) {
+            return Ok(Replay::Memory(changes.messages));
+        }
+        match position.prepared.get(xid) {
+            Some(start) => self.read_again(start.clone()),
+            None => self.search(0, stream),
+        }
+    }
+
+    /// Keeps a change of the open transaction, or discards all its changes if they do not fit.
+    fn hold(&mut self, message: Message, event_bytes: usize) {
+        let Some(open) = &mut self.open else {
+            return;
+        };
+
+        let content_bytes = match message {
+            Message::Statement(_) => event_bytes * STATEMENT_EXPANSION,
+            _ => event_bytes,
+        };
+        open.bytes += MESSAGE_OVERHEAD_BYTES + content_bytes;
+        open.messages.push_back(message);
+        if self.held_bytes + open.bytes > HELD_BYTES_MAX {
+            self.open = None;
+        }
     }
 
     fn release(&mut self, xid: &str) -> Option<HeldChanges> {
-        self.held
-            .remove(xid)
-            .inspect(|transaction| self.held_bytes -= transaction.bytes)
+        let changes = self.held.remove(xid)?;
+        self.held_bytes -= changes.bytes;
+        Some(changes)
     }
 
     fn forget(&mut self, xid: &str, position: &mut Position) {
@@ -194,10 +214,9 @@ impl XaTransactions {
         if !files.iter().any(|log| log.file == start.file) {
             return Ok(Replay::Purged);
         }
-        Ok(Replay::Log(
-            Box::new(self.open_stream(connection, start.clone())?),
-            start,
-        ))
+
+        let stream = self.open_stream(connection, start.clone())?;
+        Ok(Replay::Log(Box::new(stream), start))
     }
 
     /// Starts a pass over more files than were `searched`, up to the commit that `main` has just
@@ -208,6 +227,7 @@ impl XaTransactions {
         if all.len() <= searched {
             return Ok(Replay::Purged);
         }
+
         let files = (searched * 2).clamp(1, all.len());
         let start = Coordinates {
             offset: FIRST_OFFSET.into(),
@@ -228,15 +248,16 @@ impl XaTransactions {
         deadline: Instant,
     ) -> Result<Replayed> {
         let (xid, mut replay) = self.committed.take().expect("it is replaying");
+
         let message = match &mut replay {
             Replay::Memory(messages) => messages.pop_front().or(Some(Message::End)),
             // Beyond 4 GiB, the server can only send a file from its start.
-            Replay::Log(stream, start) => stream
-                .next(deadline)
-                .map_err(failed)?
-                .filter(|_| stream.binlog.coordinates > *start),
-            // It includes the commit's first event, because all events of a compressed transaction
-            // have the offset of its end.
+            Replay::Log(stream, start) => {
+                let message = stream.next(deadline).map_err(failed)?;
+                message.filter(|_| stream.binlog.coordinates > *start)
+            }
+            // The search includes the commit's first event, because all events of a compressed
+            // transaction have the offset of its end.
             Replay::Search(search)
                 if search.stream.binlog.coordinates <= main.transaction_start() =>
             {
@@ -244,16 +265,7 @@ impl XaTransactions {
                 None
             }
             Replay::Search(search) => {
-                let start = search.prepared.get(&xid).cloned();
-                // One search serves all transactions that were prepared before a snapshot.
-                let room = PREPARED_MAX.saturating_sub(position.prepared.len());
-                position
-                    .prepared
-                    .extend(std::mem::take(&mut search.prepared).into_iter().take(room));
-                replay = match start {
-                    Some(start) => self.read_again(start)?,
-                    None => self.search(search.files, main)?,
-                };
+                replay = self.finish_pass(search, &xid, main, position)?;
                 None
             }
             Replay::Purged => {
@@ -261,17 +273,42 @@ impl XaTransactions {
                 return Ok(Replayed::Purged(xid));
             }
         };
+
         match message {
             Some(Message::End) => self.forget(&xid, position),
             _ => self.committed = Some((xid, replay)),
         }
-        Ok(message
-            .filter(is_change)
-            .map_or(Replayed::Nothing, Replayed::Change))
+        match message {
+            Some(message) if is_change(&message) => Ok(Replayed::Change(message)),
+            _ => Ok(Replayed::Nothing),
+        }
+    }
+
+    /// Ends a pass that has reached the commit of `xid`. Returns the transaction's changes if the
+    /// pass has found their start, or else a longer pass.
+    fn finish_pass(
+        &self,
+        search: &mut Search,
+        xid: &str,
+        main: &Stream,
+        position: &mut Position,
+    ) -> Result<Replay> {
+        let start = search.prepared.get(xid).cloned();
+
+        // One search serves all transactions that were prepared before a snapshot.
+        let capacity = PREPARED_MAX.saturating_sub(position.prepared.len());
+        let found = std::mem::take(&mut search.prepared);
+        position.prepared.extend(found.into_iter().take(capacity));
+
+        match start {
+            Some(start) => self.read_again(start),
+            None => self.search(search.files, main),
+        }
     }
 }
 
 impl Search {
+    /// Reads one event, and keeps track of the transactions that are prepared.
     fn step(&mut self, wanted: &str, deadline: Instant) -> Result<()> {
         match self.stream.next(deadline).map_err(failed)? {
             Some(Message::Prepare(xid)) if xid == wanted || self.prepared.len() < PREPARED_MAX => {

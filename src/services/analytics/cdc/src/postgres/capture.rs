@@ -293,7 +293,8 @@ impl Capture {
                 return Ok(());
             }
 
-            let (tables, session) = (&mut self.tables, &mut self.session);
+            let tables = &mut self.tables;
+            let session = &mut self.session;
             self.snapshots.read(tables, session, outputs);
             let scan_deadline = deadline.max(Instant::now() + IDLE_WAIT);
             let scanned = self
@@ -415,7 +416,8 @@ impl Capture {
         transaction: u32,
         outputs: &mut Outputs,
     ) -> Result<()> {
-        let (tables, session) = (&mut self.tables, &mut self.session);
+        let tables = &mut self.tables;
+        let session = &mut self.session;
         self.watch
             .before_change(oid, transaction, tables, session, outputs)?;
         if self.snapshots.precedes(oid, transaction) {

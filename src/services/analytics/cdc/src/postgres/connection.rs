@@ -58,6 +58,15 @@ pub(super) fn texts(row: &DataRowBody) -> Result<Vec<Option<&str>>> {
         .map_err(failed)
 }
 
+fn password_of(endpoint: &Endpoint) -> io::Result<&[u8]> {
+    match &endpoint.password {
+        Some(secret) => Ok(secret.0.as_bytes()),
+        None => Err(io::Error::other(
+            "it needs a password; name one with --password-secret",
+        )),
+    }
+}
+
 fn server_error(body: &ErrorResponseBody) -> io::Error {
     // The message, its detail and its hint.
     let parts = body
@@ -69,19 +78,22 @@ fn server_error(body: &ErrorResponseBody) -> io::Error {
 
 impl Connection {
     pub(super) fn open(endpoint: &Endpoint, settings: &[(&str, &str)]) -> Result<Self> {
-        let opened = Self::connect(endpoint).and_then(|mut connection| {
-            let login = [("user", &*endpoint.user), ("database", &endpoint.database)];
-            connection.send(|out| {
-                frontend::startup_message([&login[..], &SETTINGS, settings].concat(), out)
-            })?;
-            connection.authenticate(endpoint).map(|()| connection)
-        });
-        opened.map_err(|error| {
+        Self::try_open(endpoint, settings).map_err(|error| {
             JobError::Unavailable(format!(
                 "cannot connect to PostgreSQL at {}:{}: {error}",
                 endpoint.host, endpoint.port
             ))
         })
+    }
+
+    fn try_open(endpoint: &Endpoint, settings: &[(&str, &str)]) -> io::Result<Self> {
+        let mut connection = Self::connect(endpoint)?;
+
+        let identity = [("user", &*endpoint.user), ("database", &endpoint.database)];
+        let parameters = [&identity[..], &SETTINGS, settings].concat();
+        connection.send(|out| frontend::startup_message(parameters, out))?;
+        connection.authenticate(endpoint)?;
+        Ok(connection)
     }
 
     fn connect(endpoint: &Endpoint) -> io::Result<Self> {
@@ -99,23 +111,15 @@ impl Connection {
     }
 
     fn authenticate(&mut self, endpoint: &Endpoint) -> io::Result<()> {
-        let password = || {
-            endpoint
-                .password
-                .as_ref()
-                .map(|secret| secret.0.as_bytes())
-                .ok_or_else(|| {
-                    io::Error::other("it needs a password; name one with --password-secret")
-                })
-        };
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         let mut scram = None::<ScramSha256>;
+
         loop {
             match (self.response(deadline)?, &mut scram) {
                 (Message::AuthenticationSasl(_), None) => {
-                    let first = scram
-                        .insert(ScramSha256::new(password()?, ChannelBinding::unsupported()))
-                        .message();
+                    let password = password_of(endpoint)?;
+                    let exchange = ScramSha256::new(password, ChannelBinding::unsupported());
+                    let first = scram.insert(exchange).message();
                     self.send(|out| frontend::sasl_initial_response(SCRAM_SHA_256, first, out))?;
                 }
                 (Message::AuthenticationSaslContinue(body), Some(exchange)) => {
@@ -127,11 +131,16 @@ impl Connection {
                     scram = None;
                 }
                 (Message::AuthenticationMd5Password(body), None) => {
-                    let hash = md5_hash(endpoint.user.as_bytes(), password()?, body.salt());
+                    let hash = md5_hash(
+                        endpoint.user.as_bytes(),
+                        password_of(endpoint)?,
+                        body.salt(),
+                    );
                     self.send(|out| frontend::password_message(hash.as_bytes(), out))?;
                 }
                 (Message::AuthenticationCleartextPassword, None) if endpoint.is_trusted => {
-                    self.send(|out| frontend::password_message(password()?, out))?
+                    let password = password_of(endpoint)?;
+                    self.send(|out| frontend::password_message(password, out))?;
                 }
                 (Message::AuthenticationOk | Message::BackendKeyData(_), None) => {}
                 (Message::ReadyForQuery(_), None) => return Ok(()),
@@ -172,23 +181,25 @@ impl Connection {
 
     fn read(&mut self, deadline: Instant, bytes_max: usize) -> io::Result<Option<Message>> {
         loop {
-            match Header::parse(&self.transport.received)?
-                .map(|header| (header.tag(), 1 + header.len() as usize))
-            {
-                Some((_, bytes)) if bytes > bytes_max => {
+            if let Some(header) = Header::parse(&self.transport.received)? {
+                // The length in the header does not include the tag.
+                let bytes = 1 + header.len() as usize;
+                if bytes > bytes_max {
                     return Err(io::Error::other(format!(
                         "a message has {bytes} bytes, and the limit is {bytes_max}"
                     )));
                 }
-                Some((COPY_BOTH, bytes)) if bytes <= self.transport.received.len() => {
-                    drop(self.transport.received.split_to(bytes))
+                if header.tag() == COPY_BOTH && bytes <= self.transport.received.len() {
+                    drop(self.transport.received.split_to(bytes));
+                    continue;
                 }
-                _ => match Message::parse(&mut self.transport.received)? {
-                    Some(Message::ErrorResponse(body)) => return Err(server_error(&body)),
-                    Some(Message::NoticeResponse(_) | Message::ParameterStatus(_)) => {}
-                    None if self.transport.fill(deadline)? => {}
-                    other => return Ok(other),
-                },
+            }
+
+            match Message::parse(&mut self.transport.received)? {
+                Some(Message::ErrorResponse(body)) => return Err(server_error(&body)),
+                Some(Message::NoticeResponse(_) | Message::ParameterStatus(_)) => {}
+                None if self.transport.fill(deadline)? => {}
+                other => return Ok(other),
             }
         }
     }
@@ -252,7 +263,7 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        // This only keeps a complaint out of the server's log.
+        // This message only keeps a complaint out of the server's log.
         let _ = self.send(|out| {
             frontend::terminate(out);
             Ok(())

@@ -124,7 +124,8 @@ impl Layout {
             changes.push(UnloggedChange::new(cause, Effect::RemovesRows));
         }
 
-        if let (Some(old_oid), Some(new_oid)) = (self.key_constraint, new.key_constraint)
+        if let Some(old_oid) = self.key_constraint
+            && let Some(new_oid) = new.key_constraint
             && old_oid != new_oid
         {
             let cause = "its primary key was dropped and added again";

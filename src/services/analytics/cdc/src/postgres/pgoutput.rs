@@ -99,23 +99,54 @@ impl<'a> Reader<'a> {
         cells.collect()
     }
 
+    /// Reads an insert, an update or a delete, after its `tag`.
+    fn row_change(&mut self, tag: u8) -> Option<Message<'a>> {
+        let oid = self.int()?;
+        let first = self.tuple()?;
+
+        // An update has the old row only if the key has changed, or the replica identity is full.
+        let change = match tag {
+            b'I' => Change::Insert(first),
+            b'D' => Change::Delete(first),
+            _ if self.0.is_empty() => Change::Update(None, first),
+            _ => Change::Update(Some(first), self.tuple()?),
+        };
+        Some(Message::Changes(vec![(oid, change)]))
+    }
+
+    fn truncation(&mut self) -> Option<Message<'a>> {
+        let count = self.int()?;
+        let _options = self.byte()?;
+
+        let mut changes = Vec::new();
+        for _ in 0..count {
+            changes.push((self.int()?, Change::Truncate));
+        }
+        Some(Message::Changes(changes))
+    }
+
     fn relation(&mut self) -> Option<Relation> {
         let oid = self.int()?;
         let _schema = self.name()?;
         let _name = self.name()?;
         let kind = self.byte()?;
+
         let mut fields = Vec::new();
         let mut identity = Vec::new();
         for _ in 0..self.0.try_get_u16().ok()? {
             let flags = self.byte()?;
             let name = self.name()?.to_owned();
-            identity.extend((flags & 1 == 1).then(|| name.clone()));
+            let is_in_identity = flags & 1 == 1;
+            if is_in_identity {
+                identity.push(name.clone());
+            }
             fields.push(Field {
                 name,
                 type_oid: self.int()?,
                 type_modifier: self.int()?.cast_signed(),
             });
         }
+
         Some(Relation {
             oid,
             fields,
@@ -140,26 +171,8 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Message<'_>> {
             Message::Commit { end_lsn }
         }
         b'R' => Message::Relation(reader.relation()?),
-        tag @ (b'I' | b'U' | b'D') => {
-            let oid = reader.int()?;
-            let first = reader.tuple()?;
-            let change = match tag {
-                b'I' => Change::Insert(first),
-                b'D' => Change::Delete(first),
-                _ if reader.0.is_empty() => Change::Update(None, first),
-                _ => Change::Update(Some(first), reader.tuple()?),
-            };
-            Message::Changes(vec![(oid, change)])
-        }
-        b'T' => {
-            let count = reader.int()?;
-            let _options = reader.byte()?;
-            Message::Changes(
-                (0..count)
-                    .map(|_| Some((reader.int()?, Change::Truncate)))
-                    .collect::<Option<_>>()?,
-            )
-        }
+        tag @ (b'I' | b'U' | b'D') => reader.row_change(tag)?,
+        b'T' => reader.truncation()?,
         b'Y' | b'O' => Message::Other,
         _ => return None,
     })

@@ -291,7 +291,8 @@ impl RowConverter {
                     .ok_or("a large unchanged value, for which its type has no placeholder"),
             };
             row.push(datum.map_err(|problem| {
-                let (table, name) = (&self.table, &column.name);
+                let table = &self.table;
+                let name = &column.name;
                 format!(
                     "column {name} has {problem} (--text-columns {table}.{name} captures it as \
                      text)"

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde::Deserialize;
-use tailwater_analytics_api::{ALL_TABLES, JobSpec, is_pattern};
+use tailwater_analytics_api::{JobSpec, is_pattern};
 use tailwater_jobs::JobError;
 
 use super::catalog::{self, Publication, TableInfo};
@@ -13,7 +13,7 @@ use super::connection::Connection;
 use super::session::table_rules;
 use super::{Database, slot};
 use crate::Result;
-use crate::job_type::settings;
+use crate::job_type::{requested_tables, settings};
 
 /// The default name of the publication must fit in 63 bytes.
 const NAME_BYTES_MAX: usize = 50;
@@ -178,12 +178,7 @@ fn find_tables(
 
     // A table counts as named if a snapshot of it is being requested.
     let mut named = BTreeSet::from_iter(rules.named_tables());
-    for (name, count) in &settings(spec).snapshots {
-        let is_requested = old.is_some_and(|old| settings(old).snapshots.get(name) < Some(count));
-        if is_requested && name != ALL_TABLES {
-            named.insert(name);
-        }
-    }
+    named.extend(requested_tables(spec, old));
     let found = BTreeSet::from_iter(listings.iter().map(|table| table.name.as_str()));
     if let Some(name) = named.difference(&found).next() {
         return invalid(format!(

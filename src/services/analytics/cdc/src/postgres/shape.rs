@@ -57,7 +57,7 @@ pub(super) enum Transition {
 /// A column that a description in the stream may have.
 struct Candidate<'a> {
     number: i16,
-    /// Its names in the last shape and in the catalog.
+    /// The column's names in the last shape and in the catalog.
     names: [Option<&'a str>; 2],
     /// Whether it may be missing although a later column is there.
     may_be_skipped: bool,

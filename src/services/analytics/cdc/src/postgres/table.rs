@@ -49,12 +49,12 @@ pub(super) struct Table {
     pub(super) moved_keys: Vec<Key>,
     /// For a table without a key, the point of its snapshot. That has the visible changes.
     pub(super) scan_point: Option<ReadPoint>,
-    /// Its latest description, which can be newer than `shape`.
+    /// The latest description, which can be newer than `shape`.
     #[serde(skip)]
     pub(super) info: Option<TableInfo>,
     #[serde(skip)]
     pub(super) reading: ReadState,
-    /// It is built for the first row, so that no schema is registered in vain.
+    /// The converter is built for the first row, so that no schema is registered in vain.
     #[serde(skip)]
     converter: Option<RowConverter>,
 }
@@ -102,7 +102,7 @@ impl Table {
         self.fingerprint.is_none() && !self.is_gone
     }
 
-    /// Returns whether an observation that is under way may be too old for what the stream showed.
+    /// Returns whether an observation in flight may be too old for what the stream showed.
     pub(super) fn has_suspicion(&self) -> bool {
         self.suspicion.is_some()
     }

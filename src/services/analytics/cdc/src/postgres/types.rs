@@ -25,25 +25,26 @@ pub(super) enum Parser {
     Double,
     Bytea,
     Bits,
-    /// With its scale, or else each value has its own.
+    /// A decimal with its scale. Without one, each value has its own.
     Decimal(Option<i32>),
-    /// With the currency's fractional digits, and the parser of the plain number.
+    /// Money with the currency's fractional digits, and the parser of the plain number.
     Money(i32, Box<Parser>),
     Date,
-    /// With the microseconds in its unit.
+    /// A time with the microseconds in its unit.
     Time(i64),
     Timestamp(i64),
     ZonedTime,
-    /// With its fractional digits.
+    /// A timestamp with its fractional digits.
     ZonedTimestamp(usize),
     Interval,
     Point,
     Hstore,
-    /// With the delimiter of its items.
+    /// An array with the delimiter of its items.
     Array(char, Box<Parser>),
 }
 
-#[derive(Deserialize)]
+/// A type's row in `pg_type`.
+#[derive(Default, Deserialize)]
 struct TypeInfo {
     /// `None` unless it is a base type, so that a table named `date` is not mistaken for one.
     name: Option<String>,
@@ -63,7 +64,7 @@ pub(super) struct TypeCache(BTreeMap<TypeUse, (Schema, Parser)>);
 struct TypeUse {
     oid: u32,
     modifier: i32,
-    /// This is the one setting that can differ between the columns of a job.
+    /// The only setting that can differ between the columns of a job.
     has_decimal_strings: bool,
 }
 
@@ -92,76 +93,80 @@ impl TypeCache {
     }
 }
 
+/// Follows domains and arrays down to the type of their values.
 fn resolve(
     catalog: &mut Connection,
     mut oid: u32,
     mut modifier: i32,
     decimals: DecimalMode,
 ) -> Result<(Schema, Parser)> {
+    // These are the delimiters of the arrays on the way, the outermost first.
     let mut delimiters = Vec::new();
     for _ in 0..NESTING_MAX {
-        let info: Option<TypeInfo> = catalog.query_one(&format!(
-            "SELECT CASE typtype WHEN 'b' THEN typname END AS name, nullif(typbasetype, 0)::int8 \
-             AS base_oid, typtypmod AS base_modifier,
-               CASE typinput WHEN 'array_in'::regproc THEN typelem::int8 END AS item_oid, typdelim \
-             AS delimiter,
-               (SELECT string_agg(enumlabel, ',' ORDER BY enumsortorder) FROM pg_enum WHERE \
-             enumtypid = {oid}) AS labels
-             FROM pg_type WHERE oid = {oid}"
-        ))?;
-        let item = match info {
-            Some(TypeInfo {
-                base_oid: Some(base),
-                base_modifier,
-                ..
-            }) => {
-                oid = base;
-                modifier = modifier.max(base_modifier);
-                continue;
-            }
-            Some(TypeInfo {
-                item_oid: Some(item),
-                delimiter,
-                ..
-            }) => {
-                oid = item;
-                delimiters.push(delimiter);
-                continue;
-            }
-            Some(TypeInfo {
-                labels: Some(labels),
-                ..
-            }) => (
-                Type::String.named(ENUM).with("allowed", labels),
-                Parser::Text,
-            ),
-            Some(TypeInfo {
-                name: Some(name), ..
-            }) if name == "money" => {
-                let scale = catalog.value::<u8>("scale(0::money::numeric)")?.into();
-                let (schema, parser) = decimal(None, Some(scale), decimals);
-                (schema, Parser::Money(scale, Box::new(parser)))
-            }
-            other => scalar(
-                &other.and_then(|other| other.name).unwrap_or_default(),
-                modifier,
-                decimals,
-            ),
-        };
-        return Ok(delimiters
-            .into_iter()
-            .rfold(item, |(schema, parser), delimiter| {
-                (
-                    Type::Array(Box::new(schema.optional(true))).required(),
-                    Parser::Array(delimiter, Box::new(parser)),
-                )
-            }));
+        let info = TypeInfo::query(catalog, oid)?;
+        if let Some(base_oid) = info.base_oid {
+            oid = base_oid;
+            modifier = modifier.max(info.base_modifier);
+            continue;
+        }
+        if let Some(item_oid) = info.item_oid {
+            oid = item_oid;
+            delimiters.push(info.delimiter);
+            continue;
+        }
+
+        let (mut schema, mut parser) = info.resolve_value(catalog, modifier, decimals)?;
+        for delimiter in delimiters.into_iter().rev() {
+            schema = Type::Array(Box::new(schema.optional(true))).required();
+            parser = Parser::Array(delimiter, Box::new(parser));
+        }
+        return Ok((schema, parser));
     }
     Err(failed("a type is nested too deeply"))
 }
 
+impl TypeInfo {
+    /// Describes a type. A dropped type has no properties.
+    fn query(catalog: &mut Connection, oid: u32) -> Result<Self> {
+        let info: Option<Self> = catalog.query_one(&format!(
+            r"SELECT CASE typtype WHEN 'b' THEN typname END AS name,
+                nullif(typbasetype, 0)::int8 AS base_oid,
+                typtypmod AS base_modifier,
+                CASE typinput WHEN 'array_in'::regproc THEN typelem::int8 END AS item_oid,
+                typdelim AS delimiter,
+                (SELECT string_agg(enumlabel, ',' ORDER BY enumsortorder)
+                    FROM pg_enum WHERE enumtypid = {oid}) AS labels
+              FROM pg_type WHERE oid = {oid}"
+        ))?;
+        Ok(info.unwrap_or_default())
+    }
+
+    /// Returns the schema and the parser of a type that is neither a domain nor an array.
+    fn resolve_value(
+        self,
+        catalog: &mut Connection,
+        modifier: i32,
+        decimals: DecimalMode,
+    ) -> Result<(Schema, Parser)> {
+        if let Some(labels) = self.labels {
+            let schema = Type::String.named(ENUM).with("allowed", labels);
+            return Ok((schema, Parser::Text));
+        }
+
+        let name = self.name.unwrap_or_default();
+        if name == "money" {
+            let scale = catalog.value::<u8>("scale(0::money::numeric)")?.into();
+            let (schema, parser) = decimal(None, Some(scale), decimals);
+            return Ok((schema, Parser::Money(scale, Box::new(parser))));
+        }
+        Ok(scalar(&name, modifier, decimals))
+    }
+}
+
+/// Returns the schema and the parser of the base type `name`.
 fn scalar(name: &str, modifier: i32, decimals: DecimalMode) -> (Schema, Parser) {
     let time = |kind: Type, name| kind.named(&format!("io.debezium.time.{name}"));
+
     match (name, modifier) {
         ("bool", _) | ("bit" | "varbit", 1) => (Type::Boolean.required(), Parser::Boolean),
         ("int2", _) => (Type::Int16.required(), Parser::Integer),
@@ -213,9 +218,9 @@ fn decimal(precision: Option<i32>, scale: Option<i32>, mode: DecimalMode) -> (Sc
         (DecimalMode::Double, _) => return (Type::Double.required(), Parser::Double),
         (DecimalMode::Precise, Some(scale)) => {
             let mut schema = Type::Bytes.named(DECIMAL).with("scale", scale);
-            schema
-                .parameters
-                .extend(precision.map(|precision| (PRECISION, precision.to_string())));
+            if let Some(precision) = precision {
+                schema = schema.with(PRECISION, precision);
+            }
             schema
         }
         (DecimalMode::Precise, None) => Type::of_fields([

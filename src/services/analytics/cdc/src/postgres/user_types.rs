@@ -33,13 +33,13 @@ pub(super) fn used_by(roots: &str) -> String {
 
 #[derive(Clone, Deserialize)]
 struct UserType {
-    /// Its `typtype`. A base type with a part is an array.
+    /// The type's `typtype`. A base type with a part is an array.
     kind: char,
     parts: Vec<u32>,
     labels: BTreeSet<String>,
 }
 
-/// Those of one table, by OID.
+/// The user-defined types of one table, by OID.
 #[derive(Clone, Deserialize)]
 pub(super) struct UserTypes(BTreeMap<u32, UserType>);
 
@@ -62,35 +62,46 @@ impl UserTypes {
     /// Returns whether a value has only the labels and attributes that its type has now. `depth`
     /// starts at 0.
     pub(super) fn allows(&self, oid: u32, text: &str, depth: usize) -> bool {
-        let Some(of) = self.0.get(&oid).filter(|_| depth < NESTING_MAX) else {
+        let Some(user_type) = self.0.get(&oid).filter(|_| depth < NESTING_MAX) else {
             return true;
         };
-        let allows = |(item, part): (Option<String>, &u32)| {
-            item.is_none_or(|text| self.allows(*part, &text, depth + 1))
-        };
-        let all = |text, brackets, null| {
-            items(text, brackets, null)
-                .zip(of.parts.iter().cycle())
-                .all(allows)
-        };
+
+        let parts = &user_type.parts[..];
         let inner = text
             .get(1..text.len().saturating_sub(1))
             .unwrap_or_default();
-        match (of.kind, &of.parts[..]) {
-            ('e', _) => of.labels.contains(text),
+        match (user_type.kind, parts) {
+            ('e', _) => user_type.labels.contains(text),
             ('d', [base]) => self.allows(*base, text, depth + 1),
-            ('c', parts) => {
-                items(inner, "", "").count() == parts.len().max(1) && all(inner, "", "")
+            ('c', _) => {
+                items(inner, "", "").count() == parts.len().max(1)
+                    && self.allows_items(items(inner, "", ""), parts, depth)
             }
-            // The bounds of its dimensions may come first.
-            ('b', [_]) => all(
-                text.trim_start_matches(|character| character != '{'),
-                "{}",
-                "NULL",
-            ),
-            ('r' | 'm', _) => text == "empty" || all(inner, "[]()", ""),
+            ('b', [_]) => {
+                // The bounds of an array's dimensions may precede its items.
+                let list = text.trim_start_matches(|character| character != '{');
+                self.allows_items(items(list, "{}", "NULL"), parts, depth)
+            }
+            ('r' | 'm', _) => {
+                text == "empty" || self.allows_items(items(inner, "[]()", ""), parts, depth)
+            }
             _ => true,
         }
+    }
+
+    /// Returns whether each item is null or valid for its type. The types in `oids` repeat.
+    fn allows_items(
+        &self,
+        items: impl Iterator<Item = Option<String>>,
+        oids: &[u32],
+        depth: usize,
+    ) -> bool {
+        for (item, oid) in items.zip(oids.iter().cycle()) {
+            if item.is_some_and(|text| !self.allows(*oid, &text, depth + 1)) {
+                return false;
+            }
+        }
+        true
     }
 }
 

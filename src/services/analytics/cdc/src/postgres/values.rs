@@ -27,67 +27,83 @@ impl Parser {
 
     fn parse_owned(&self, text: &str) -> Option<Datum<'static>> {
         let owned = |text: String| Datum::Text(text.into());
-        Some(match (self, text) {
-            (Self::Text, _) | (Self::ZonedTimestamp(_), "infinity" | "-infinity") => {
-                owned(text.to_owned())
-            }
-            (Self::Boolean, _) => Datum::Boolean(matches!(text, "t" | "1")),
-            (Self::Integer, _) => Datum::Integer(text.parse().ok()?),
-            (Self::Float, _) => Datum::Float(text.parse().ok()?),
-            (Self::Double, _) => Datum::Double(text.parse().ok()?),
-            (Self::Bytea, _) => Datum::Bytes(hex::decode(text.strip_prefix("\\x")?).ok()?),
-            (Self::Bits, _) if !text.contains('1') => Datum::Bytes(Vec::new()),
-            (Self::Bits, _) => {
-                Datum::Bytes(BigUint::parse_bytes(text.as_bytes(), 2)?.to_bytes_le())
-            }
-            (Self::Decimal(declared), _) => {
-                let (unscaled, scale) = text.parse::<BigDecimal>().ok()?.into_bigint_and_scale();
-                let bytes = Datum::Bytes(unscaled.to_signed_bytes_be());
-                match declared {
-                    Some(declared) => (scale == i64::from(*declared)).then_some(bytes)?,
-                    None => Datum::List(vec![Datum::Integer(scale), bytes]),
-                }
-            }
-            (Self::Money(scale, number), _) => {
-                // Everything but the digits and the sign depends on the locale.
-                let digits: BigInt = text
-                    .replace(|character: char| !character.is_ascii_digit(), "")
-                    .parse()
-                    .ok()?;
-                let unscaled = if text.contains(['-', '(']) {
-                    -digits
-                } else {
-                    digits
-                };
-                number.parse_owned(&BigDecimal::new(unscaled, (*scale).into()).to_plain_string())?
-            }
-            (Self::Date, "infinity") => Datum::Integer(i32::MAX.into()),
-            (Self::Date, "-infinity") => Datum::Integer(i32::MIN.into()),
-            (Self::Date, _) => Datum::Integer(timestamp(text)? / DAY),
-            (Self::Time(unit), _) => Datum::Integer(clock(text)? / unit),
-            (Self::Timestamp(unit), "infinity") => {
-                Datum::Integer(INFINITY_MS.saturating_mul(1000 / unit))
-            }
-            (Self::Timestamp(unit), "-infinity") => {
-                Datum::Integer(NEGATIVE_INFINITY_MS.saturating_mul(1000 / unit))
-            }
-            (Self::Timestamp(unit), _) => Datum::Integer(timestamp(text)? / unit),
-            (Self::ZonedTime, _) => owned(zoned_time(text)?),
-            (Self::ZonedTimestamp(digits), _) => {
-                let full = DateTime::from_timestamp_micros(timestamp(text)?)?
-                    .format("%FT%T%.6f")
-                    .to_string();
-                owned(format!(
-                    "{}Z",
-                    full[..full.len() - 6 + digits].trim_end_matches('.')
-                ))
-            }
-            (Self::Interval, _) => Datum::Integer(interval(text)?),
-            (Self::Point, _) => point(text)?,
-            (Self::Hstore, _) => owned(hstore(text)?),
-            (Self::Array(delimiter, item), _) => array(text, *delimiter, item)?,
+
+        Some(match self {
+            Self::Text => owned(text.to_owned()),
+            Self::Boolean => Datum::Boolean(matches!(text, "t" | "1")),
+            Self::Integer => Datum::Integer(text.parse().ok()?),
+            Self::Float => Datum::Float(text.parse().ok()?),
+            Self::Double => Datum::Double(text.parse().ok()?),
+            Self::Bytea => Datum::Bytes(hex::decode(text.strip_prefix("\\x")?).ok()?),
+            Self::Bits if !text.contains('1') => Datum::Bytes(Vec::new()),
+            Self::Bits => Datum::Bytes(BigUint::parse_bytes(text.as_bytes(), 2)?.to_bytes_le()),
+            Self::Decimal(scale) => decimal(text, *scale)?,
+            Self::Money(scale, number) => number.parse_owned(&plain_amount(text, *scale)?)?,
+
+            Self::Date => Datum::Integer(unix_days(text)?),
+            Self::Time(unit) => Datum::Integer(clock(text)? / unit),
+            Self::Timestamp(unit) => Datum::Integer(unix_time(text, *unit)?),
+            Self::ZonedTime => owned(zoned_time(text)?),
+            Self::ZonedTimestamp(digits) => owned(zoned_timestamp(text, *digits)?),
+            Self::Interval => Datum::Integer(interval(text)?),
+
+            Self::Point => point(text)?,
+            Self::Hstore => owned(hstore(text)?),
+            Self::Array(delimiter, item) => array(text, *delimiter, item)?,
         })
     }
+}
+
+/// Converts a decimal that must have the `declared_scale`. Without one, the result has its scale.
+fn decimal(text: &str, declared_scale: Option<i32>) -> Option<Datum<'static>> {
+    let number: BigDecimal = text.parse().ok()?;
+    let (unscaled, scale) = number.into_bigint_and_scale();
+    let bytes = Datum::Bytes(unscaled.to_signed_bytes_be());
+
+    match declared_scale {
+        Some(declared) => (scale == i64::from(declared)).then_some(bytes),
+        None => Some(Datum::List(vec![Datum::Integer(scale), bytes])),
+    }
+}
+
+/// Returns an amount of money as a plain number. Everything in `text` but the digits and the sign
+/// depends on the locale.
+fn plain_amount(text: &str, scale: i32) -> Option<String> {
+    let digits = text.replace(|character: char| !character.is_ascii_digit(), "");
+    let mut unscaled: BigInt = digits.parse().ok()?;
+    if text.contains(['-', '(']) {
+        unscaled = -unscaled;
+    }
+    Some(BigDecimal::new(unscaled, scale.into()).to_plain_string())
+}
+
+fn unix_days(text: &str) -> Option<i64> {
+    match text {
+        "infinity" => Some(i32::MAX.into()),
+        "-infinity" => Some(i32::MIN.into()),
+        _ => Some(timestamp(text)? / DAY),
+    }
+}
+
+/// Returns a timestamp as a Unix time in units of `unit_micros`.
+fn unix_time(text: &str, unit_micros: i64) -> Option<i64> {
+    match text {
+        "infinity" => Some(INFINITY_MS.saturating_mul(1000 / unit_micros)),
+        "-infinity" => Some(NEGATIVE_INFINITY_MS.saturating_mul(1000 / unit_micros)),
+        _ => Some(timestamp(text)? / unit_micros),
+    }
+}
+
+/// Returns a timestamp in ISO 8601 with `digits` fractional digits.
+fn zoned_timestamp(text: &str, digits: usize) -> Option<String> {
+    if matches!(text, "infinity" | "-infinity") {
+        return Some(text.to_owned());
+    }
+
+    let time = DateTime::from_timestamp_micros(timestamp(text)?)?;
+    let with_micros = time.format("%FT%T%.6f").to_string();
+    let shortened = &with_micros[..with_micros.len() - 6 + digits];
+    Some(format!("{}Z", shortened.trim_end_matches('.')))
 }
 
 /// Returns the microseconds of a decimal number of seconds.
@@ -98,46 +114,41 @@ fn seconds(text: &str) -> Option<i64> {
 
 /// Returns the microseconds of `HH[:MM[:SS[.F]]]`.
 fn clock(text: &str) -> Option<i64> {
-    text.split(':')
-        .zip([3600, 60, 1])
-        .try_fold(0, |sum, (part, unit)| {
-            seconds(part)?.checked_mul(unit)?.checked_add(sum)
-        })
+    let mut micros: i64 = 0;
+    for (part, unit_seconds) in text.split(':').zip([3600, 60, 1]) {
+        micros = micros.checked_add(seconds(part)?.checked_mul(unit_seconds)?)?;
+    }
+    Some(micros)
 }
 
 /// Returns the Unix microseconds of `YYYY-MM-DD[ HH:MM:SS[.F][+00]][ BC]`.
 fn timestamp(text: &str) -> Option<i64> {
     let plain = text.trim_end_matches(" BC").trim_end_matches("+00");
     let (date, time) = plain.split_once(' ').unwrap_or((plain, "0"));
+
     let mut parts = date.split('-');
-    let year: i32 = parts.next()?.parse().ok()?;
-    let year = if text.ends_with(" BC") {
-        1 - year
-    } else {
-        year
-    };
-    let date = NaiveDate::from_ymd_opt(
-        year,
-        parts.next()?.parse().ok()?,
-        parts.next()?.parse().ok()?,
-    )?;
-    date.and_hms_opt(0, 0, 0)?
-        .and_utc()
-        .timestamp_micros()
-        .checked_add(clock(time)?)
+    let mut year: i32 = parts.next()?.parse().ok()?;
+    let month = parts.next()?.parse().ok()?;
+    let day = parts.next()?.parse().ok()?;
+    if text.ends_with(" BC") {
+        year = 1 - year;
+    }
+
+    let midnight = NaiveDate::from_ymd_opt(year, month, day)?.and_hms_opt(0, 0, 0)?;
+    let midnight_micros = midnight.and_utc().timestamp_micros();
+    midnight_micros.checked_add(clock(time)?)
 }
 
+/// Returns a time of day in UTC, without trailing zeros in its fraction.
 fn zoned_time(text: &str) -> Option<String> {
     let (time, offset) = text.split_once(['+', '-'])?;
-    let micros =
-        clock(time)?.checked_add(clock(offset)? * if text.contains('-') { 1 } else { -1 })?;
-    let full = DateTime::from_timestamp_micros(micros)?
-        .format("%T%.6f")
-        .to_string();
-    Some(format!(
-        "{}Z",
-        full.trim_end_matches('0').trim_end_matches('.')
-    ))
+    let offset_sign = if text.contains('-') { -1 } else { 1 };
+    let utc_micros = clock(time)?.checked_sub(offset_sign * clock(offset)?)?;
+
+    let utc = DateTime::from_timestamp_micros(utc_micros)?;
+    let with_micros = utc.format("%T%.6f").to_string();
+    let shortened = with_micros.trim_end_matches('0').trim_end_matches('.');
+    Some(format!("{shortened}Z"))
 }
 
 /// Returns the microseconds of an ISO 8601 duration in which each part has its own sign.
@@ -186,6 +197,7 @@ fn split_item<'a>(text: &'a str, delimiter: &str) -> Option<(Option<String>, &'a
         let (item, rest) = text.split_once(delimiter).unwrap_or((text, ""));
         return Some(((item != "NULL").then(|| item.to_owned()), rest));
     };
+
     let mut item = String::new();
     let mut characters = quoted.chars();
     loop {
@@ -209,11 +221,15 @@ fn array(text: &str, delimiter: char, parser: &Parser) -> Option<Datum<'static>>
         .strip_suffix('}')
         .filter(|inner| !inner.starts_with('{'))?;
     let delimiter = delimiter.to_string();
+
     let mut items = Vec::new();
     while !rest.is_empty() {
-        let item;
-        (item, rest) = split_item(rest, &delimiter)?;
-        items.push(item.map_or(Some(Datum::Null), |text| parser.parse_owned(&text))?);
+        let (item, after_item) = split_item(rest, &delimiter)?;
+        match item {
+            Some(text) => items.push(parser.parse_owned(&text)?),
+            None => items.push(Datum::Null),
+        }
+        rest = after_item;
     }
     Some(Datum::List(items))
 }
@@ -221,10 +237,10 @@ fn array(text: &str, delimiter: char, parser: &Parser) -> Option<Datum<'static>>
 fn hstore(mut rest: &str) -> Option<String> {
     let mut object = json!({});
     while !rest.is_empty() {
-        let (key, value);
-        (key, rest) = split_item(rest, "=>")?;
-        (value, rest) = split_item(rest, ", ")?;
+        let (key, after_key) = split_item(rest, "=>")?;
+        let (value, after_value) = split_item(after_key, ", ")?;
         object[key?] = json!(value);
+        rest = after_value;
     }
     Some(object.to_string())
 }

@@ -29,15 +29,18 @@ struct TableReader<'a> {
     rows: &'a mut SourceRows,
 }
 
-/// Passes the records of all rows of the table `name` to `rows`.
+/// Passes the records of all rows of the table `name` to `rows`. Returns false if the table does
+/// not exist.
 pub(crate) fn read_table(
     context: &ProcessorContext,
     name: &str,
     topic: &str,
     rows: &mut SourceRows,
-) -> Result<()> {
+) -> Result<bool> {
     let mut session = Session::open(context)?;
-    let info = find_table(&mut session, name)?;
+    let Some(info) = find_table(&mut session, name)? else {
+        return Ok(false);
+    };
     let shape = Shape::of_layout(&info.layout);
     let mut reader = TableReader {
         converter: RowConverter::new(name, &shape, &info.layout, &mut session)?,
@@ -51,11 +54,11 @@ pub(crate) fn read_table(
     // One query holds the table's lock throughout, so it is not slowed down.
     if shape.key.is_empty() {
         reader.read(&chunk_query::all_rows(&reader.info))?;
-        return Ok(());
+        return Ok(true);
     }
 
     let Some(last) = read_last_key(&reader.info, &mut reader.connection)? else {
-        return Ok(());
+        return Ok(true);
     };
     let limit = CHUNK_ROWS.min(reader.rows.chunk_rows_max());
     let mut after = None;
@@ -67,13 +70,13 @@ pub(crate) fn read_table(
             limit,
         ))?;
         if after.is_none() {
-            return Ok(());
+            return Ok(true);
         }
         reader.rows.rest();
     }
 }
 
-fn find_table(session: &mut Session, name: &str) -> Result<TableInfo> {
+fn find_table(session: &mut Session, name: &str) -> Result<Option<TableInfo>> {
     let Session {
         control,
         spec,
@@ -84,12 +87,10 @@ fn find_table(session: &mut Session, name: &str) -> Result<TableInfo> {
     let is_via_root = publication.is_none_or(|publication| publication.is_via_root);
     let tables = catalog::list(control, spec, rules, is_via_root)?;
 
-    let missing = || JobError::NotFound("the database has no such table".to_owned());
-    let listing = tables.iter().find(|table| table.name == name);
-    let oid = listing.ok_or_else(missing)?.oid;
-    catalog::describe(control, spec, &[oid])?
-        .pop()
-        .ok_or_else(missing)
+    let Some(listing) = tables.iter().find(|table| table.name == name) else {
+        return Ok(None);
+    };
+    Ok(catalog::describe(control, spec, &[listing.oid])?.pop())
 }
 
 impl TableReader<'_> {

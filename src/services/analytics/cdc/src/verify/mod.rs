@@ -9,6 +9,7 @@ mod rows;
 mod tally;
 mod topic;
 
+use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
@@ -55,7 +56,7 @@ pub(crate) struct VerifiedCapture {
     context: ProcessorContext,
     request: VerifyRequest,
     /// The tables in the restored state.
-    tables: Vec<String>,
+    tables: BTreeSet<String>,
     stored: VerifyStatus,
     progress: SharedProgress,
     /// The capture's status as of its last flush, which is committed by the next poll.
@@ -72,7 +73,7 @@ impl VerifiedCapture {
             capture,
             context: context.clone(),
             request,
-            tables: Vec::new(),
+            tables: BTreeSet::new(),
             stored: VerifyStatus::default(),
             progress: SharedProgress::default(),
             flushed: None,
@@ -87,14 +88,10 @@ impl Processor for VerifiedCapture {
             let json = record.value.as_deref().unwrap_or_default();
             self.stored = serde_json::from_slice(json).unwrap_or_default();
         } else if let Some(name) = key.strip_prefix(TABLE_KEY_PREFIX) {
-            match (
-                self.tables
-                    .binary_search_by(|table| table.as_str().cmp(name)),
-                &record.value,
-            ) {
-                (Err(index), Some(_)) => self.tables.insert(index, name.to_owned()),
-                (Ok(index), None) => drop(self.tables.remove(index)),
-                _ => {}
+            if record.value.is_some() {
+                self.tables.insert(name.to_owned());
+            } else {
+                self.tables.remove(name);
             }
         }
         self.capture.restore(record)
@@ -103,7 +100,7 @@ impl Processor for VerifiedCapture {
     fn start(&mut self, outputs: &mut Outputs) -> Result<Option<RequestHandler>> {
         let handler = self.capture.start(outputs)?;
 
-        let captured = std::mem::take(&mut self.tables);
+        let captured = Vec::from_iter(std::mem::take(&mut self.tables));
         let mut tables = self.request.tables.clone().unwrap_or(captured);
         tables.sort();
         tables.dedup();
@@ -126,6 +123,7 @@ impl Processor for VerifiedCapture {
                 context: self.context.clone(),
                 progress: Arc::clone(&self.progress),
                 rows_per_second: self.request.rows_per_second,
+                is_for_all_tables: self.request.tables.is_none(),
             };
             let thread = thread::Builder::new().name("verify".to_owned());
             thread
@@ -215,23 +213,30 @@ struct Verifier {
     context: ProcessorContext,
     progress: SharedProgress,
     rows_per_second: NonZeroU32,
+    is_for_all_tables: bool,
 }
 
 impl Verifier {
     fn run(&self, tables: &[String]) {
         for (index, table) in tables.iter().enumerate() {
-            let verdict = self.compare(table).unwrap_or_else(|error| TableVerdict {
-                error: Some(format!("{:.500}", error.to_string())),
-                ..TableVerdict::default()
+            let verdict = self.compare(table).unwrap_or_else(|error| {
+                Some(TableVerdict {
+                    error: Some(format!("{:.500}", error.to_string())),
+                    ..TableVerdict::default()
+                })
             });
 
             let verification = &mut lock(&self.progress).verification;
-            add_result(verification, table, verdict);
+            if let Some(verdict) = verdict {
+                add_result(verification, table, verdict);
+            }
             verification.table = tables.get(index + 1).cloned();
         }
     }
 
-    fn compare(&self, table: &str) -> Result<TableVerdict> {
+    /// Compares one table. Returns `None` for a dropped table that neither the settings nor the
+    /// request name, because a pattern selects only the tables that exist.
+    fn compare(&self, table: &str) -> Result<Option<TableVerdict>> {
         let spec = &self.context.setup.spec;
         let cdc = settings(spec);
         let rules = TableRules::new(&spec.name, cdc).map_err(failed)?;
@@ -256,10 +261,16 @@ impl Verifier {
             recent_rows: 0,
             rested_at: Instant::now(),
         };
-        if cdc.mysql.is_some() {
-            mysql::read_table(&self.context, table, &topic_name, &mut rows)?;
+        let exists = if cdc.mysql.is_some() {
+            mysql::read_table(&self.context, table, &topic_name, &mut rows)?
         } else {
-            postgres::read_table(&self.context, table, &topic_name, &mut rows)?;
+            postgres::read_table(&self.context, table, &topic_name, &mut rows)?
+        };
+        if !exists {
+            if self.is_for_all_tables && !rules.named_tables().any(|named| named == table) {
+                return Ok(None);
+            }
+            return Err(failed("the database has no such table"));
         }
 
         // Every change that the rows reflect must be in the topic.
@@ -268,7 +279,7 @@ impl Verifier {
         self.wait_until(|source| source.position >= log_end);
 
         let has_all_rows = topic.read(&mut rows.decoder, &mut rows.tally, cdc.skip_snapshot)?;
-        rows.tally.finish(has_all_rows).map_err(failed)
+        rows.tally.finish(has_all_rows).map(Some).map_err(failed)
     }
 
     /// Waits until the capture has committed a status that meets `condition`, and returns it.

@@ -48,7 +48,7 @@ struct KeyState {
     table_rows: i64,
     table_content: u64,
     topic_rows: i64,
-    /// It is `None` if the latest record lacks values.
+    /// The value is `None` if the latest record lacks values.
     topic_content: Option<u64>,
     is_changed: bool,
 }

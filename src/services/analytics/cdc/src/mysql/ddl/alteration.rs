@@ -33,26 +33,33 @@ pub(in crate::mysql) struct Alteration {
     pub(super) is_strict: bool,
     /// Whether the server pads `CHAR` values when it converts them.
     pub(super) pads_char: bool,
-    /// Whether it adds a constraint or partitions, which some rows may not fit.
+    /// Whether the statement adds a constraint or partitions, which some rows may not fit.
     pub(super) may_reject_rows: bool,
-    /// Whether it adds a foreign key whose action changes rows.
+    /// Whether the statement adds a foreign key whose action changes rows.
     pub(in crate::mysql) adds_cascade: bool,
+    /// The renamed columns, including those in clauses that are not understood otherwise.
+    pub(in crate::mysql) renames: Vec<ColumnRename>,
 }
 
-impl Alteration {
-    /// Returns the old and the new name of each column that the statement renames.
-    pub(in crate::mysql) fn renamed_columns(&self) -> Vec<(&str, &str)> {
-        let mut renames = Vec::new();
-        for clause in &self.clauses {
-            match clause {
-                Clause::Rename { old_name, new_name } => renames.push((&**old_name, &**new_name)),
-                Clause::Redefine { old_name, column } if *old_name != column.name => {
-                    renames.push((old_name, &column.name));
-                }
-                _ => {}
-            }
+/// A column's names before and after a statement, as the statement spells them.
+#[derive(Debug, Clone)]
+pub(in crate::mysql) struct ColumnRename {
+    pub(in crate::mysql) old_name: String,
+    pub(in crate::mysql) new_name: String,
+}
+
+impl ColumnRename {
+    /// Reads only the names in a `CHANGE` or `RENAME COLUMN` clause.
+    fn parse(mut clause: Cursor<'_>) -> Option<Self> {
+        if !clause.eat("RENAME COLUMN") && !clause.eat("CHANGE COLUMN") && !clause.eat("CHANGE") {
+            return None;
         }
-        renames
+
+        clause.eat("IF EXISTS");
+        let old_name = clause.name()?.to_owned();
+        clause.eat("TO");
+        let new_name = clause.name()?.to_owned();
+        Some(Self { old_name, new_name })
     }
 }
 
@@ -88,7 +95,8 @@ pub(super) enum Clause {
 pub(super) struct ColumnSyntax {
     pub(super) name: String,
     pub(super) data_type: TypeSyntax,
-    /// It is `None` unless the definition has `NULL` or `NOT NULL`.
+    /// The declared nullability, which is `None` unless the definition has
+    /// `NULL` or `NOT NULL`.
     pub(super) is_nullable: Option<bool>,
     pub(super) default: Option<DefaultValue>,
     pub(super) is_auto_increment: bool,
@@ -127,7 +135,7 @@ impl Alteration {
 
         let mut rest = cursor;
         for item in cursor.items() {
-            // These clauses come last, and their own lists have commas too.
+            // ORDER BY and partitioning come last, and their own lists have commas too.
             if item.starts_with("ORDER BY") || item.contains("PARTITION") {
                 clauses.extend(parse_clause(rest, session).unwrap_or_else(unknown));
                 break;
@@ -147,6 +155,7 @@ impl Alteration {
             pads_char: session.mode.contains(SqlMode::MODE_PAD_CHAR_TO_FULL_LENGTH),
             may_reject_rows: cursor.items().any(may_reject_rows),
             adds_cascade: cursor.contains(CASCADE),
+            renames: cursor.items().filter_map(ColumnRename::parse).collect(),
         }
     }
 
@@ -158,6 +167,7 @@ impl Alteration {
             pads_char: false,
             may_reject_rows: true,
             adds_cascade: false,
+            renames: Vec::new(),
         }
     }
 }

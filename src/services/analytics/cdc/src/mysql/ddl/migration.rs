@@ -37,7 +37,7 @@ struct MigratedColumn {
 /// The values that a column has in the rows from before a migration.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 enum Values {
-    /// Those of the old column with this name.
+    /// The values of the old column with this name.
     Kept(String),
     Null,
     /// One value, in the form that a query returns.
@@ -185,15 +185,19 @@ impl Migration {
                 _ => Ok(()),
             },
             Clause::AddUniqueIndex(names) => {
-                for column in &mut self.columns {
-                    let column = &mut column.declaration;
-                    column.is_unique |= names.iter().any(|name| is_same_name(name, &column.name));
-                }
+                self.mark_unique(names);
                 Ok(())
             }
             Clause::SetCharset(_) => Ok(()),
             Clause::ConvertCharset(charset) => self.convert_charset(charset, alteration),
             Clause::ChangeRows(change) => Err(change.clone()),
+        }
+    }
+
+    fn mark_unique(&mut self, names: &[String]) {
+        for column in &mut self.columns {
+            let column = &mut column.declaration;
+            column.is_unique |= names.iter().any(|name| is_same_name(name, &column.name));
         }
     }
 
@@ -343,11 +347,13 @@ impl Migration {
         let fills_nulls = old.is_nullable && !new.is_nullable && (!is_checked || is_timestamp);
         let is_computed = new.is_generated || (new.is_auto_increment && !old.is_auto_increment);
         let is_padded = alteration.pads_char && matches!(old.data_type.size, Size::Fixed(_));
+
         // Under another collation, values in a unique index can become duplicates.
         let has_collation = !old.data_type.charset.is_empty();
         let may_merge_rows = has_collation && self.may_drop_duplicates(index);
         // Readers identify a row by the bytes of its key, which include the key's schema.
         let changes_key = is_key && !old.data_type.kind.has_schema_of(&new.data_type.kind);
+
         if fills_nulls
             || is_computed
             || is_padded
@@ -370,9 +376,13 @@ impl Migration {
             let (Clause::Add { column, .. } | Clause::Redefine { column, .. }) = clause else {
                 continue;
             };
-            let (Some(place), Some(index)) = (&column.place, self.index_of(&column.name)) else {
+            let Some(place) = &column.place else {
                 continue;
             };
+            let Some(index) = self.index_of(&column.name) else {
+                continue;
+            };
+
             let moved = self.columns.remove(index);
             let new_index = match place {
                 Place::First => 0,
@@ -415,6 +425,7 @@ impl Migration {
 fn keeps_values(old: &DataType, new: &DataType, is_checked: bool) -> bool {
     let keeps_characters = is_checked || new.charset == old.charset || new.charset == "utf8mb4";
     let is_fixed = |data_type: &DataType| matches!(data_type.size, Size::Fixed(_));
+
     match (&old.kind, &new.kind) {
         (
             &Kind::Integer { bytes, is_unsigned },
@@ -494,6 +505,7 @@ fn initial_values(column: &ColumnDeclaration, default: Option<&DefaultValue>) ->
 fn stored_value(text: &str, kind: &Kind, size: Size) -> Option<Vec<u8>> {
     let is_fixed = matches!(size, Size::Fixed(_));
     let is_plain_number = text.bytes().all(|byte| b"-.0123456789".contains(&byte));
+
     let stored = match kind {
         Kind::Integer { .. } => text.parse::<i128>().ok()?.to_string(),
         Kind::Bits(1) => return Some(vec![text.parse().ok()?]),
