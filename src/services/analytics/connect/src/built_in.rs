@@ -171,6 +171,7 @@ impl BuiltIn {
     /// Returns the committed positions in the format of KIP-875, if the job's status has them all.
     pub(crate) fn offsets(&self) -> Result<Value> {
         let Job { spec, status, .. } = &self.job;
+
         let offsets = match &spec.output {
             JobOutput::Cdc(cdc) if cdc.postgres.is_some() => {
                 let position = status.source.as_ref().and_then(|source| source.position);

@@ -15,7 +15,7 @@ use axum::routing::{any, get, post, put};
 use axum::{Extension, Router};
 use serde_json::{Map, Value, json};
 use tailwater_analytics_api::{
-    CdcSpec, ConnectorConfig, ConnectorDiff, JobState, TargetState, connector_config,
+    CdcSpec, ConnectorConfig, ConnectorDiff, JobSpec, JobState, TargetState, connector_config,
 };
 use tailwater_jobs::JobDirectory;
 use tailwater_schema::rest::escape;
@@ -437,26 +437,16 @@ impl Call {
         // name, and no connector on the Connect cluster may have its own name.
         if let Some(old) = old {
             class.check_change(&old.job.spec, &spec)?;
-        } else if self
-            .jobs
-            .jobs(spec.kind())
-            .iter()
-            .any(|placed| placed.job.spec.name == spec.name)
-        {
-            let message = format!(
-                "{} {} already exists, and is not the job of connector {name}: use another name",
-                spec.kind(),
-                spec.name
-            );
-            return Err(ConnectError::new(StatusCode::CONFLICT, message));
-        } else if let Some(cluster) = &self.cluster
-            && cluster
-                .run(&self.caller, move |session| {
+        } else {
+            self.check_job_name(name, &spec)?;
+            if let Some(cluster) = &self.cluster {
+                let exists = cluster.run(&self.caller, move |session| {
                     forwarded::exists(session, &owned_name)
-                })
-                .await?
-        {
-            return Err(taken());
+                });
+                if exists.await? {
+                    return Err(taken());
+                }
+            }
         }
 
         let changes = changes(old.map(|old| &old.connector.config), &config, |_, value| {
@@ -488,6 +478,21 @@ impl Call {
             StatusCode::CREATED
         };
         Ok(Reply::new(status, self.reload(name).await?.info()))
+    }
+
+    /// Fails if a job already has the name that the job of the new connector `name` would get.
+    fn check_job_name(&self, name: &str, spec: &JobSpec) -> Result<()> {
+        let jobs = self.jobs.jobs(spec.kind());
+        if !jobs.iter().any(|placed| placed.job.spec.name == spec.name) {
+            return Ok(());
+        }
+
+        let message = format!(
+            "{} {} already exists, and is not the job of connector {name}: use another name",
+            spec.kind(),
+            spec.name
+        );
+        Err(ConnectError::new(StatusCode::CONFLICT, message))
     }
 
     /// Serves an endpoint of a built-in connector.

@@ -11,6 +11,7 @@ mod debezium;
 mod transforms;
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 
 use serde_json::{Value, json};
 use tailwater_analytics_api::{
@@ -118,6 +119,7 @@ impl Format {
     fn parse(self, text: &str) -> std::result::Result<Value, ValueError> {
         let trimmed = text.trim();
         let list = |text: &str| text.split(',').map(str::trim).collect();
+
         Ok(match self {
             Self::Code => text.into(),
             Self::Secret if trimmed.is_empty() => return Err(ValueError::EmptySecret),
@@ -132,15 +134,11 @@ impl Format {
             _ if text.contains("${") => return Err(ValueError::Variable),
             _ if is_url_with_credential(text) => return Err(ValueError::Credential),
             Self::Text => trimmed.into(),
-            Self::Number => trimmed
-                .parse::<std::num::NonZeroU64>()
-                .map_err(|_| ValueError::NotPositive)?
-                .get()
-                .into(),
-            Self::Boolean => trimmed
-                .parse::<bool>()
-                .map_err(|_| ValueError::NotBoolean)?
-                .into(),
+            Self::Number => {
+                let number: NonZeroU64 = trimmed.parse().map_err(|_| ValueError::NotPositive)?;
+                number.get().into()
+            }
+            Self::Boolean => Value::Bool(trimmed.parse().map_err(|_| ValueError::NotBoolean)?),
             Self::List => list(text),
             Self::Patterns | Self::Names => {
                 let entries = split_expressions(text).into_iter();
