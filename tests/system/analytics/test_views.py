@@ -68,7 +68,6 @@ def test_rejects_what_it_cannot_maintain(broker, views):
         "SELECT a.n FROM T a, T b": "equality",
         "SELECT sum(n) OVER () FROM T": "OVER",
         "SELECT n FROM T GROUP BY ROLLUP (n)": "ROLLUP",
-        "SELECT (SELECT max(n) FROM T) FROM T": "subquery",
         "SELECT m FROM T": "field named m",
         "SELECT window_start FROM tumble(T, _timestamp, interval '1 month')": "months",
         "SELECT relname FROM pg_class": "system tables",

@@ -91,6 +91,10 @@ TEMPLATES = [
     "SELECT l.id, r.id, r.x FROM {a} l {as_of} l._key = r._key",
     "SELECT id FROM {source} l WHERE {not} EXISTS (SELECT 1 FROM latest('{b}') r WHERE r.n = l.n AND r.g = l.g)",
     "SELECT g, n FROM {source} UNION SELECT g, lag(n) OVER (PARTITION BY g ORDER BY _timestamp) FROM {source}",
+    "SELECT id FROM {source} WHERE n {not} IN (SELECT n FROM latest('{b}') WHERE g = 'g0' AND {test})",
+    "SELECT l.id FROM {source} l WHERE l.x > 50 OR l.n {not} IN (SELECT r.n FROM latest('{b}') r WHERE r.g = l.g)",
+    "SELECT id, n - (SELECT max(n) FROM {source}) FROM {source} WHERE x < (SELECT avg(x) FROM {source})",
+    "SELECT l.id, (SELECT r.n FROM latest('{b}') r WHERE r._key = l._key) FROM {source} l WHERE l.n > (SELECT count(*) FROM latest('{a}') r WHERE r.g = l.g)",
 ]
 
 
@@ -228,6 +232,8 @@ def test_flink_computes_the_same_from_the_export(broker, cli, views):
     broker.produce(timed := broker.topic(), [json.dumps({"at": f"2026-01-01T00:{it:02}:30Z"}) for it in range(9)])
     templates += [
         "SELECT count(*) FROM {a}",
+        "SELECT id FROM latest('{a}') WHERE n > (SELECT avg(n) FROM latest('{b}'))",
+        "SELECT id FROM latest('{a}') WHERE n NOT IN (SELECT n FROM latest('{b}') WHERE n > 5)",
         f"SELECT window_start, count(*) FROM tumble({timed}, at, interval '2 minutes') GROUP BY 1",
     ]
     names = [views.create(sql=workload.expand(it)[0]) for it in templates]

@@ -131,6 +131,11 @@ impl EncodedChanges {
         check_size(self.rows.len(), self.bytes)
     }
 
+    /// Returns the size of the rows that have been added.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Adds up the weights of equal rows, and removes those that cancel.
     pub(crate) fn consolidate(mut self) -> Self {
         self.rows.sort_unstable();

@@ -24,12 +24,15 @@ use crate::node::Node;
 use crate::operators::{Clock, KeySpace, Step};
 use crate::progress::{NodeProgress, Progress};
 use crate::watermark::{Conditions, InputProgress};
-use crate::{Changes, DataflowError, PartitionId, Result, StateStore, WatermarkPolicy};
+use crate::{Changes, DataflowError, PartitionId, Result, StateStore, TopicRoles, WatermarkPolicy};
 
 /// The store's key for the [`Progress`].
 pub(crate) const PROGRESS_KEY: &[u8] = b"progress";
 /// The rows that an operator should touch in one piece of its work.
 pub(crate) const BUDGET_MAX: usize = 8192;
+/// The least budget for a record's own step. What fails there can still reject the record, and what
+/// is deferred cannot.
+const RECORD_BUDGET_MIN: usize = 8;
 /// How far ahead, and how exactly, [`Dataflow::next_timer_us`] looks for a window that closes.
 const LOOKAHEAD_US: i64 = 24 * 3600 * 1_000_000;
 const LOOKAHEAD_PRECISION_US: i64 = 500_000;
@@ -102,6 +105,8 @@ pub struct Dataflow {
     pub ordered_columns: Vec<usize>,
     /// The topics whose tombstones delete rows.
     pub tables: BTreeSet<String>,
+    /// The topics that are joined as tables, and those that are streams.
+    pub roles: TopicRoles,
     /// The last thing that was odd about a record, as a message for the user.
     pub warning: Option<&'static str>,
     /// Whether the last step has left keys that its [`Removal`] must still examine.
@@ -177,7 +182,21 @@ impl Dataflow {
     ) -> Result<()> {
         assert!(!self.has_work(), "records must wait for unfinished work");
         self.is_removing = false;
-        self.run(store, Cause::Records(input), emit)
+        self.run(store, Cause::Records(input), emit)?;
+        self.budget = self.budget_max.min(2 * self.budget);
+        Ok(())
+    }
+
+    /// Makes the next step defer more of its work, after a single record has exceeded a limit.
+    /// Returns false if that has been tried enough, so that the record itself must be at fault.
+    pub fn reduce_budget(&mut self) -> bool {
+        let can_reduce = self.budget > RECORD_BUDGET_MIN;
+        self.budget = if can_reduce {
+            self.budget.div_ceil(4)
+        } else {
+            self.budget_max
+        };
+        can_reduce
     }
 
     /// Returns whether [`Dataflow::work`] must be called before any further records.

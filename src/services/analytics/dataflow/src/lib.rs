@@ -40,6 +40,7 @@ mod node;
 mod operators;
 mod progress;
 mod store;
+mod temporal_join;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]
@@ -47,10 +48,11 @@ mod tests;
 mod watermark;
 
 pub use changes::Changes;
-pub use compiler::{PlanContext, SourceTable, plan_temporal_filters};
+pub use compiler::{PlanContext, SourceTable, TopicRoles, plan_temporal_filters};
 pub use dataflow::{Dataflow, Input, Removal, UNORDERED_TRUNCATE};
 pub use encoding::RowCodec;
 pub use error::{DataflowError, Result};
 pub use operators::failed_rows::failed_rows;
 pub use store::{StateReader, StateStore};
+pub use temporal_join::{AsOfTimes, TemporalJoin, Version};
 pub use watermark::{InputProgress, PartitionId, WatermarkPolicy};

@@ -71,16 +71,20 @@ pub(crate) struct Harness {
     pub(crate) store: StateStore,
     /// The number of steps without input so far.
     pub(crate) pieces: usize,
+    /// The most copies of rows that one step has inserted and deleted.
+    pub(crate) largest_step: u64,
     settings: HarnessBuilder,
     plan: LogicalPlan,
     sql: Option<String>,
     now_us: i64,
     result: BTreeMap<String, i64>,
+    /// The number of the result's rows with each key.
+    key_counts: BTreeMap<String, i64>,
     changes: Vec<String>,
     writes: usize,
 }
 
-fn block_on<T>(future: impl Future<Output = T>) -> T {
+pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().build();
     runtime.unwrap().block_on(future)
 }
@@ -303,11 +307,13 @@ impl HarnessBuilder {
             dataflow: self.compile(&plan)?,
             store: StateStore::in_memory()?,
             pieces: 0,
+            largest_step: 0,
             settings: self,
             plan,
             sql,
             now_us: Harness::START_SECONDS * SECOND_US,
             result: BTreeMap::new(),
+            key_counts: BTreeMap::new(),
             changes: Vec::new(),
             writes: 0,
         };
@@ -361,6 +367,10 @@ impl Harness {
             return Ok(());
         };
 
+        self.check_keys(&changes);
+        let copies = changes.weights.iter().map(|weight| weight.unsigned_abs());
+        self.largest_step = self.largest_step.max(copies.sum());
+
         for (row, weight) in format_rows(&changes.rows).into_iter().zip(changes.weights) {
             assert!(
                 weight >= 0 || !self.dataflow.is_append_only,
@@ -373,6 +383,26 @@ impl Harness {
             *self.result.entry(row).or_default() += weight;
         }
         Ok(())
+    }
+
+    /// Checks that the result has at most one row with each key after a step.
+    fn check_keys(&mut self, changes: &Changes) {
+        let Some(columns) = &self.dataflow.key else {
+            return;
+        };
+
+        let keys = format_rows(&changes.rows.project(columns).unwrap());
+        for (key, weight) in keys.iter().zip(&changes.weights) {
+            *self.key_counts.entry(key.clone()).or_default() += weight;
+        }
+        for key in keys {
+            let count = self.key_counts[&key];
+            assert!(
+                matches!(count, 0 | 1),
+                "{count} rows have key {key}: {:?}",
+                self.sql
+            );
+        }
     }
 
     fn finish_work(&mut self) -> Result<()> {

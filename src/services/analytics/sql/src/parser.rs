@@ -13,6 +13,7 @@ use datafusion::sql::sqlparser::parser::{Parser, ParserError};
 use datafusion::sql::sqlparser::tokenizer::{Location, Token, TokenWithSpan, Tokenizer};
 
 use crate::error::{ErrorKind, QueryError, QueryResult};
+use crate::streaming::lookup_join;
 
 const SQL_BYTES_MAX: usize = 256 << 10;
 const TOKENS_MAX: usize = 20_000;
@@ -93,6 +94,7 @@ fn split_sign(token: TokenWithSpan) -> Vec<TokenWithSpan> {
 /// Parses exactly one statement, which must be a query.
 pub(crate) fn parse(sql: &str) -> QueryResult<Statement> {
     let tokens = Vec::from_iter(tokenize(sql)?.into_iter().flat_map(split_sign));
+    let tokens = lookup_join::move_clauses(tokens)?;
 
     // An error at the end of the input is reported after the last token.
     let end = tokens
@@ -170,6 +172,10 @@ macro_rules! as_in_postgres {
 }
 
 impl Dialect for QueryDialect {
+    fn parse_prefix(&self, parser: &mut Parser) -> Option<Result<Expr, ParserError>> {
+        lookup_join::parse_condition(parser)
+    }
+
     /// Parses `IS [NOT] DISTINCT FROM`. The parser's own rule would read `a IS DISTINCT FROM b AND
     /// c` as `a IS DISTINCT FROM (b AND c)`.
     fn parse_infix(

@@ -50,6 +50,7 @@ use crate::pg_catalog::{self, INFORMATION_SCHEMA, PG_CATALOG, PgCatalog, TableLi
 use crate::postgres::SERVER_VERSION;
 use crate::query::{BATCH_ROWS, QueryContext};
 use crate::sample_dependence::{self, FieldReferences};
+use crate::streaming::Execution;
 use crate::tables::{LatestFunction, SearchFunction};
 use crate::worker::WorkerMessage;
 use crate::{corrections, dialect, formats, parser, position, streaming};
@@ -296,7 +297,13 @@ impl QueryPlanner {
     ) -> QueryResult<LogicalPlan> {
         dialect::rewrite_statement(&mut statement)?;
         self.bind(&mut statement, parameters)?;
-        plan_rewritten(&self.context, Box::new(statement)).await
+
+        let execution = if self.catalog.is_fixed {
+            Execution::Continuous
+        } else {
+            Execution::Batch
+        };
+        plan_rewritten(&self.context, Box::new(statement), execution).await
     }
 
     /// Replaces parameters with calls of constant functions. Unlike DataFusion's placeholders,
@@ -429,6 +436,7 @@ impl QueryPlanner {
 pub(crate) async fn plan_rewritten(
     context: &SessionContext,
     mut statement: Box<Statement>,
+    execution: Execution,
 ) -> QueryResult<LogicalPlan> {
     Box::pin(dialect::expand_wildcards(context, &mut statement)).await?;
     let plan = context
@@ -449,8 +457,8 @@ pub(crate) async fn plan_rewritten(
     }
     let plan = dialect::rewrite_plan(plan)?;
 
-    // As-of joins were planned as marked left joins. Replace them with their real plan.
-    let plan = streaming::as_of::replace_marked(plan)?;
+    // As-of and lookup joins were planned as marked joins. Replace them with their real plan.
+    let plan = streaming::temporal_joins::replace_marked(plan, execution)?;
     Ok(corrections::correct_plan(plan)?)
 }
 

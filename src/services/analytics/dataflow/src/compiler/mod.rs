@@ -14,8 +14,10 @@ mod result;
 mod scan;
 mod session;
 mod stateless;
+mod subqueries;
 mod temporal_filter;
 mod top_n;
+mod topic_roles;
 mod values;
 
 use std::sync::Arc;
@@ -32,12 +34,13 @@ use self::event_times::EventTimes;
 use self::properties::Properties;
 use self::temporal_filter::ClockComparison;
 pub use self::temporal_filter::plan_temporal_filters;
+pub use self::topic_roles::TopicRoles;
 use crate::dataflow::BUDGET_MAX;
 use crate::encoding::KeyExprs;
 use crate::event_time::EventTime;
 use crate::explain::StateBound;
 use crate::node::Node;
-use crate::{Dataflow, Result};
+use crate::{Dataflow, Result, TemporalJoin};
 
 const NODES_MAX: usize = 500;
 
@@ -90,9 +93,11 @@ impl Dataflow {
     /// # Errors
     /// The plan has something that cannot be maintained, which the message names.
     pub fn compile(plan: &LogicalPlan, context: &PlanContext) -> Result<Self> {
+        let plan = &subqueries::replace_with_joins(plan)?;
         let mut compiler = Compiler {
             context,
             dataflow: Self {
+                roles: TopicRoles::of(plan, context),
                 budget: BUDGET_MAX,
                 budget_max: BUDGET_MAX,
                 ..Self::default()
@@ -127,6 +132,7 @@ impl Compiler<'_> {
             LogicalPlan::Unnest(unnest) => self.unnest(unnest),
             LogicalPlan::Aggregate(aggregate) => self.aggregate(plan, aggregate),
             LogicalPlan::Join(join) => self.join(plan, join),
+            _ if let Some(join) = TemporalJoin::of(plan) => self.temporal_join(plan, join),
             LogicalPlan::Sort(sort) => match sort.fetch {
                 Some(count) => self.top_n(plan, &[], &sort.expr, 0..count),
                 None => self.compile(&sort.input),

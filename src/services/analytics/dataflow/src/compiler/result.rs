@@ -5,6 +5,7 @@ use datafusion::logical_expr::Expr;
 
 use super::{Compiler, Node, Properties, StateBound, nullable, patterns};
 use crate::operators::final_rows::{HoldUntilFinal, TimedResult};
+use crate::operators::pacing::{Pacing, WaitingOrder};
 use crate::operators::stateless::Check;
 use crate::{Result, RowCodec};
 
@@ -60,6 +61,8 @@ impl Compiler<'_> {
             key.sort_unstable();
         }
 
+        self.pace(schema, key.clone(), result.is_append_only)?;
+
         // The caller stores rows that have a key or can be deleted, unless they are final at once.
         let is_stored = !self.context.emits_on_close && (key.is_some() || !result.is_append_only);
 
@@ -106,6 +109,29 @@ impl Compiler<'_> {
         if result.is_in_time_order && result.is_append_only {
             dataflow.ordered_columns = timed_columns;
         }
+        Ok(())
+    }
+
+    /// Adds the operator that spreads a very large output over several steps.
+    fn pace(
+        &mut self,
+        schema: &DFSchema,
+        key: Option<Vec<usize>>,
+        is_append_only: bool,
+    ) -> Result<()> {
+        let order = match key {
+            _ if is_append_only => WaitingOrder::Arrival,
+            Some(columns) => WaitingOrder::Key {
+                codec: RowCodec::new(&schema.as_arrow().project(&columns)?)?,
+                columns,
+            },
+            None => WaitingOrder::Content,
+        };
+        let operator = Pacing {
+            rows: RowCodec::new(schema.as_arrow())?,
+            order,
+        };
+        self.push(Node::new("Pacing", nullable(schema), 1, operator));
         Ok(())
     }
 

@@ -3,6 +3,9 @@
 //! Such a row is left out and counted. Its deletion fails in the same way and lowers the count, so
 //! the error ends with its cause.
 
+use datafusion::error::DataFusionError;
+use datafusion::physical_expr::PhysicalExprRef;
+
 use super::stateless::Union;
 use super::{Operator, Step};
 use crate::store::{decode, prefixed};
@@ -12,6 +15,38 @@ use crate::{Changes, DataflowError, Result, StateStore};
 const TOTAL_KEY: &[u8] = b"failed";
 const REASON_PREFIX: &str = "error ";
 
+/// Adds `weight` to the number of rows that fail, in total and with this error.
+fn count_failure(store: &mut StateStore, error: &DataFusionError, weight: i64) -> Result<()> {
+    let reason_key = format!("{REASON_PREFIX}{:.300}", error.find_root().message());
+    for key in [TOTAL_KEY.to_vec(), reason_key.into()] {
+        let count = weight + store.load(&key)?.unwrap_or(0_i64);
+        store.save(key, Some(count).filter(|count| *count != 0))?;
+    }
+    Ok(())
+}
+
+/// Returns for each row whether `predicate` is true. A row for which it fails is counted.
+pub(crate) fn test_counting_failures(
+    rows: &Changes,
+    predicate: &PhysicalExprRef,
+    store: &mut StateStore,
+) -> Result<Vec<bool>> {
+    match (rows.test(Some(predicate)), rows.len()) {
+        (Err(DataflowError::Evaluation(error)), 1) => {
+            count_failure(store, &error, rows.weights[0])?;
+            Ok(vec![false])
+        }
+        (Err(DataflowError::Evaluation(_)), count @ 2..) => {
+            let mut outcomes = Vec::new();
+            for half in [0..count / 2, count / 2..count] {
+                outcomes.extend(test_counting_failures(&rows.take(half)?, predicate, store)?);
+            }
+            Ok(outcomes)
+        }
+        (outcomes, _) => outcomes,
+    }
+}
+
 /// A stateless operator with one input, which counts the rows for which it fails.
 pub(crate) struct CountFailures<O>(pub(crate) O);
 
@@ -20,14 +55,7 @@ impl<O: Operator> Operator for CountFailures<O> {
         let input = &inputs[0];
         match (self.0.apply(inputs, step), input.len()) {
             (Err(DataflowError::Evaluation(error)), 1) => {
-                for key in [
-                    TOTAL_KEY.to_vec(),
-                    format!("{REASON_PREFIX}{:.300}", error.find_root().message()).into(),
-                ] {
-                    let count = input.weights[0] + step.store.load(&key)?.unwrap_or(0_i64);
-                    step.store
-                        .save(key, Some(count).filter(|count| *count != 0))?;
-                }
+                count_failure(step.store, &error, input.weights[0])?;
                 Ok(Changes::empty(step.schema))
             }
             (Err(DataflowError::Evaluation(_)), count @ 2..) => {

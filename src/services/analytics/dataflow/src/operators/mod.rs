@@ -6,6 +6,7 @@ pub(crate) mod failed_rows;
 pub(crate) mod final_rows;
 pub(crate) mod join;
 pub(crate) mod over_window;
+pub(crate) mod pacing;
 pub(crate) mod session;
 pub(crate) mod source;
 pub(crate) mod stateless;

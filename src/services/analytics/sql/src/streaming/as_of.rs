@@ -1,10 +1,10 @@
 //! `a ASOF JOIN b MATCH_CONDITION (a.time >= b.time) ON a.key = b.key`: a left join with the last
 //! right row that is not later.
 //!
-//! DataFusion cannot plan this join, so [`mark`] first disguises it as a left join, and
-//! [`replace_marked`] later replaces that join in the plan. The replacement sorts the rows of both
-//! sides together by key and time. A window function carries each right row forward, and then only
-//! the left rows are kept:
+//! DataFusion cannot plan this join, so [`mark`] first disguises it as a left join, and [`replace`]
+//! later replaces that join in the plan. A continuous query has an operator for it. A one-off query
+//! sorts the rows of both sides together by key and time. A window function carries each right row
+//! forward, and then only the left rows are kept:
 //!
 //! ```text
 //!   side   time  left  right  carried
@@ -18,20 +18,22 @@
 
 use std::sync::Arc;
 
-use datafusion::common::tree_node::Transformed;
-use datafusion::common::{DFSchema, Result, ScalarValue, plan_datafusion_err, plan_err};
-use datafusion::logical_expr::type_coercion::binary::comparison_coercion;
-use datafusion::logical_expr::utils::{find_valid_equijoin_key_pair, split_conjunction};
+use datafusion::common::{DFSchema, Result, ScalarValue, plan_err};
 use datafusion::logical_expr::{
-    BinaryExpr, Expr, ExprFunctionExt as _, ExprSchemable as _, Join, LogicalPlan,
-    LogicalPlanBuilder, Operator, ident, lit,
+    Expr, ExprFunctionExt as _, ExprSchemable as _, Join, LogicalPlan, LogicalPlanBuilder,
+    Operator, ident, lit,
 };
 use datafusion::sql::sqlparser::ast::{self, JoinConstraint, JoinOperator};
 use tailwater_dataflow::functions::last_flagged;
+use tailwater_dataflow::{AsOfTimes, TemporalJoin, Version};
 
+use super::Execution;
+use super::temporal_joins::Comparison;
 use crate::dialect::template;
 use crate::error::{ErrorKind, QueryResult};
 
+/// The tag of an as-of join's condition in a plan.
+pub(super) const TAG: &str = "as of";
 const USAGE: &str = "expected a ASOF JOIN b MATCH_CONDITION (a.time >= b.time) ON a.key = b.key, \
                      with only equalities after ON";
 const IS_RIGHT: &str = "#is_right";
@@ -43,16 +45,8 @@ enum Side {
     Right = 1,
 }
 
-/// A comparison between the two sides, whose operands have the same type.
-struct Comparison {
-    left: Expr,
-    operator: Operator,
-    right: Expr,
-}
-
 /// Replaces an as-of join in the syntax tree with `LEFT JOIN ... ON "#opaque"(condition, 'as of')
-/// AND keys`. `#opaque` is an internal function that returns its first argument. Here it only
-/// carries the tag `'as of'` into the plan, where [`replace_marked`] recognizes it.
+/// AND keys`.
 pub(super) fn mark(join: &mut ast::Join) -> QueryResult<()> {
     let JoinOperator::AsOf {
         match_condition,
@@ -72,60 +66,13 @@ pub(super) fn mark(join: &mut ast::Join) -> QueryResult<()> {
     Ok(())
 }
 
-/// Replaces each join that [`mark`] has tagged. It must run after the operands of the plan's
-/// comparisons have been converted to common types.
-pub(crate) fn replace_marked(plan: LogicalPlan) -> Result<LogicalPlan> {
-    let replaced = plan.transform_up_with_subqueries(|node| {
-        if let LogicalPlan::Join(
-            join @ Join {
-                filter: Some(filter),
-                ..
-            },
-        ) = &node
-            && let [Expr::ScalarFunction(marker), keys @ ..] = &split_conjunction(filter)[..]
-            && let ("#opaque", [condition, tag]) = (marker.name(), &marker.args[..])
-            && *tag == lit("as of")
-        {
-            return replace(join, condition, keys).map(Transformed::yes);
-        }
-        Ok(Transformed::no(node))
-    })?;
-    Ok(replaced.data)
-}
-
 /// Splits a condition into an operand from each side. Its operator, read from left to right, must
 /// be one of `allowed`.
 fn split(condition: &Expr, join: &Join, allowed: &[Operator]) -> Result<Comparison> {
-    let usage = || plan_datafusion_err!("{USAGE}");
-    let Expr::BinaryExpr(BinaryExpr {
-        left: first,
-        op,
-        right: second,
-    }) = condition
-    else {
-        return Err(usage());
-    };
-    let left_schema = join.left.schema();
-    let right_schema = join.right.schema();
-
-    // The condition may name the right side first.
-    let (left, right) = find_valid_equijoin_key_pair(first, second, left_schema, right_schema)?
-        .ok_or_else(usage)?;
-    let operator = if left == **first {
-        Some(*op)
-    } else {
-        op.swap()
-    };
-
-    let common = comparison_coercion(&left.get_type(left_schema)?, &right.get_type(right_schema)?)
-        .ok_or_else(usage)?;
-    Ok(Comparison {
-        left: left.cast_to(&common, left_schema)?,
-        right: right.cast_to(&common, right_schema)?,
-        operator: operator
-            .filter(|operator| allowed.contains(operator))
-            .ok_or_else(usage)?,
-    })
+    match Comparison::between_sides(condition, join)? {
+        Some(comparison) if allowed.contains(&comparison.operator) => Ok(comparison),
+        _ => plan_err!("{USAGE}"),
+    }
 }
 
 /// Returns the name of the column for a comparison's operands. Comparison 0 is of the times, and
@@ -214,7 +161,12 @@ fn carried_columns(right: &DFSchema, comparisons: &[Comparison]) -> Result<Vec<E
 }
 
 /// Builds the plan that replaces a marked join.
-fn replace(join: &Join, condition: &Expr, keys: &[&Expr]) -> Result<LogicalPlan> {
+pub(super) fn replace(
+    join: &Join,
+    condition: &Expr,
+    keys: &[&Expr],
+    execution: Execution,
+) -> Result<LogicalPlan> {
     let times = split(condition, join, &[Operator::Gt, Operator::GtEq])?;
     if times.left.get_type(join.left.schema())?.is_string() {
         return plan_err!("the times in MATCH_CONDITION are text; cast them to timestamptz");
@@ -224,12 +176,41 @@ fn replace(join: &Join, condition: &Expr, keys: &[&Expr]) -> Result<LogicalPlan>
         comparisons.push(split(key, join, &[Operator::Eq])?);
     }
 
+    match execution {
+        Execution::Batch => sorted_union(join, &comparisons),
+        Execution::Continuous => Ok(temporal_join(join, comparisons)),
+    }
+}
+
+/// Builds the plan for a continuous query.
+fn temporal_join(join: &Join, mut comparisons: Vec<Comparison>) -> LogicalPlan {
+    let times = comparisons.remove(0);
+    let right = join.right.schema();
+    let offset = right.index_of_column_by_name(None, tailwater_table::OFFSET);
+    let version = Version::AsOf(Box::new(AsOfTimes {
+        left: times.left,
+        right: times.right,
+        is_strict: times.operator == Operator::Gt,
+        tie_breaker: offset.map(|index| right.qualified_field(index).into()),
+    }));
+
+    let keys = comparisons.into_iter().map(|key| (key.left, key.right));
+    let join = Join {
+        on: keys.collect(),
+        filter: None,
+        ..join.clone()
+    };
+    TemporalJoin::plan(join, version)
+}
+
+/// Builds the plan for a one-off query.
+fn sorted_union(join: &Join, comparisons: &[Comparison]) -> Result<LogicalPlan> {
     // A right row whose time or key is null matches nothing.
     let can_match = (0..comparisons.len())
         .map(|index| ident(operand_name(index)).is_not_null())
         .fold(lit(true), Expr::and);
-    let left_rows = padded(join, Side::Left, &comparisons)?;
-    let right_rows = padded(join, Side::Right, &comparisons)?
+    let left_rows = padded(join, Side::Left, comparisons)?;
+    let right_rows = padded(join, Side::Right, comparisons)?
         .filter(can_match)?
         .build()?;
 
@@ -246,7 +227,7 @@ fn replace(join: &Join, condition: &Expr, keys: &[&Expr]) -> Result<LogicalPlan>
 
     left_rows
         .union(right_rows)?
-        .window(carried_columns(join.right.schema(), &comparisons)?)?
+        .window(carried_columns(join.right.schema(), comparisons)?)?
         .filter(ident(IS_RIGHT).eq(lit(Side::Left as i64)))?
         .project(outputs)?
         .build()

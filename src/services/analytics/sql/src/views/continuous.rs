@@ -134,8 +134,7 @@ enum PlanStage {
     Optimized,
 }
 
-/// Rejects the functions whose results change, and in an optimized plan the subqueries that have
-/// not become joins.
+/// Rejects the functions whose results change, and invalid constant operands.
 fn check_expressions(plan: &LogicalPlan, stage: PlanStage) -> Result<()> {
     let is_optimized = stage == PlanStage::Optimized;
     let check = |expr: &Expr| match expr {
@@ -145,9 +144,6 @@ fn check_expressions(plan: &LogicalPlan, stage: PlanStage) -> Result<()> {
                  it when reading the view",
                 call.name()
             )
-        }
-        Expr::ScalarSubquery(_) | Expr::InSubquery(_) | Expr::Exists(_) if is_optimized => {
-            plan_err!("a continuous query cannot have this subquery; use a join")
         }
         // The optimizer has replaced every valid call with a constant, so a remaining call is
         // invalid.
@@ -353,6 +349,8 @@ impl ContinuousQuery {
             Err(error @ DataflowError::Storage(_)) => return Err(error.into()),
             // Any of the records may be at fault, so retry with fewer.
             Err(_) if count > 1 => Processed::Records(0),
+            // The record may still succeed if more of its work is left to later steps.
+            Err(DataflowError::Limit(_)) if self.dataflow.reduce_budget() => Processed::Records(0),
             // Skipping a tombstone would leave its row in the table.
             Err(error) if records[0].value.is_none() && self.dataflow.tables.contains(&**topic) => {
                 let offset = records[0].offset;
@@ -434,6 +432,7 @@ impl ContinuousQuery {
             Ok(()) => return Ok(true),
             Err(error @ DataflowError::Storage(_)) => return Err(error.into()),
             Err(_) if keys_max > 1 => self.step_records = keys_max.div_ceil(4),
+            Err(DataflowError::Limit(_)) if self.dataflow.reduce_budget() => {}
             Err(error) => {
                 let InputPartition {
                     topic,

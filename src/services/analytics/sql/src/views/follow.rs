@@ -73,6 +73,7 @@ pub(crate) async fn write_changes(
 ) -> QueryResult<()> {
     let (plan, mut continuous) = Box::pin(ViewPlan::infer(&request.sql, query)).await?;
     let mut inputs = Inputs::connect(&query.kafka).await?;
+    inputs.set_tables(continuous.dataflow.roles.tables.clone());
     let mut store = StateStore::in_memory()?;
     for name in &plan.inputs {
         let topic = TopicSnapshot::load(&mut query.connect().await?, name).await?;

@@ -13,6 +13,7 @@ use datafusion::arrow::datatypes::{DataType, Field, Schema, TimeUnit};
 use datafusion::arrow::ipc::convert::{IpcSchemaEncoder, fb_to_schema};
 use datafusion::arrow::ipc::root_as_schema;
 use serde::{Deserialize, Serialize};
+use tailwater_dataflow::TopicRoles;
 use tailwater_schema::ValueType;
 use tailwater_table::TableSchema;
 
@@ -157,6 +158,9 @@ pub(crate) struct ViewPlan {
     pub(super) tables: BTreeMap<String, StoredTable>,
     /// The tables that the optimized query reads.
     pub(super) inputs: Vec<String>,
+    /// The roles of `inputs`.
+    #[serde(default)]
+    pub(super) roles: TopicRoles,
     pub(super) result: StoredTable,
 }
 
@@ -210,6 +214,7 @@ impl ViewPlan {
                 .iter()
                 .map(|(topic, _)| topic.clone()),
         );
+        plan.roles = compiled.dataflow.roles.clone();
         Ok((plan, compiled))
     }
 

@@ -9,6 +9,7 @@
 //! cache of that topic. It is committed after each transaction, so it is never ahead of the topic,
 //! and a restart replays only the state records that it lacks.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -158,6 +159,10 @@ impl Processor for View {
 
     fn needs_tombstones(&self, topic: &str) -> bool {
         self.query.dataflow.tables.contains(topic)
+    }
+
+    fn tables(&self) -> BTreeSet<String> {
+        self.query.dataflow.roles.tables.clone()
     }
 
     fn restore(&mut self, record: &Record) -> Result<(), JobError> {

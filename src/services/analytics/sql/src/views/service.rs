@@ -16,7 +16,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::{Extension, Json, Router};
 use serde_json::json;
-use tailwater_analytics_api::{AnalyticsError, JobKind, JobSpec, LookupRequest};
+use tailwater_analytics_api::{AnalyticsError, JobKind, JobSpec, LookupRequest, StartPosition};
 use tailwater_jobs::{JobDirectory, JobError, PlacedJob, Prepared, ProcessorType};
 use tailwater_security::Operation;
 use tailwater_service::{Budget, Caller, ServiceError, reserve_memory, with_permit};
@@ -69,6 +69,17 @@ impl ProcessorType for Views {
             .await?;
         spec.topic = plan.inputs.join(",");
 
+        // A topic has one position, and a table is read from its beginning.
+        let tables = plan.roles.tables.clone();
+        if spec.start == StartPosition::Latest
+            && let Some(topic) = tables.intersection(&plan.roles.streams).next()
+        {
+            return Err(JobError::Invalid(format!(
+                "the view reads {topic} both as a stream and as a table, so it cannot start at \
+                 `latest`; start at `earliest`, and filter the stream by _timestamp"
+            )));
+        }
+
         let plan = json!(plan).to_string();
         if plan.len() > PLAN_BYTES_MAX {
             return Err(JobError::Invalid(
@@ -77,7 +88,8 @@ impl ProcessorType for Views {
         }
         Ok(Prepared {
             plan,
-            ..Prepared::default()
+            records: Vec::new(),
+            tables,
         })
     }
 }

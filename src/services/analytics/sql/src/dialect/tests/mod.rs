@@ -14,6 +14,7 @@ use futures_util::TryStreamExt as _;
 
 use super::{Value, rewrite_statement};
 use crate::error::QueryResult;
+use crate::streaming::Execution;
 use crate::{corrections, parser, planner};
 
 /// A session with the dialect and without tables.
@@ -29,7 +30,7 @@ impl TestSession {
         let mut statement = parser::parse(sql)?;
         corrections::check_clauses(&statement)?;
         rewrite_statement(&mut statement)?;
-        planner::plan_rewritten(&self.0, Box::new(statement)).await
+        planner::plan_rewritten(&self.0, Box::new(statement), Execution::Batch).await
     }
 
     /// Runs a query, or else selects an expression. Returns the values in PostgreSQL's text form,

@@ -20,8 +20,8 @@ use datafusion::sql::sqlparser::ast::{
 use super::{interval, quoted, untranslatable};
 use crate::dialect::{Interval, normalized, operands};
 use crate::error::{QueryError, QueryResult};
-use crate::streaming::flow;
 use crate::streaming::table_functions::{WindowCall, comma_separated};
+use crate::streaming::{flow, lookup_join};
 
 /// The functions that have the same name and meaning in Flink.
 const SAME_FUNCTIONS: [&str; 16] = [
@@ -546,6 +546,7 @@ impl Translation {
             | Expr::Case { .. }
             | Expr::Between { .. }
             | Expr::InList { .. }
+            | Expr::Subquery(_)
             | Expr::InSubquery { .. }
             | Expr::Exists { .. }
             | Expr::IsNull(_)
@@ -572,6 +573,17 @@ impl VisitorMut for Translation {
             && let OrderByKind::Expressions(keys) = &mut order_by.kind
         {
             order_nulls(keys);
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn pre_visit_select(&mut self, select: &mut Select) -> ControlFlow<QueryError> {
+        // Flink looks rows up in databases, but not in Kafka topics.
+        let mut joins = select.from.iter_mut().flat_map(|from| &mut from.joins);
+        if joins.any(lookup_join::is_lookup) {
+            return flow(untranslatable(
+                "FOR SYSTEM_TIME AS OF PROCTIME() on a topic",
+            ));
         }
         ControlFlow::Continue(())
     }
