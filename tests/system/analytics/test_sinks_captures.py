@@ -109,3 +109,44 @@ def test_apply_and_invalid_settings(broker, service, cli):
         ({"sink": merge | {"delta": "/a"}, "topic": "*"}, "without a topic"),
     ]:
         service.request("POST", "/v1/sinks", {"name": "invalid", **spec}).rejected(40002, says)
+
+
+@pytest.mark.parametrize("is_iceberg", [True, False])
+def test_stopped_table_continues_at_its_next_reload(broker, lake, cli, is_iceberg):
+    sink = CaptureSink(lake, cli, is_iceberg)
+    log = sink.add_table("public.log")
+    keyless = [log.record(operation, {"id": 1, "name": operation})[1] for operation in "cuc"]
+    broker.produce(log.topic, keyless)
+    sink.create("--commit-interval", "100ms")
+    sink.wait(says="tailwater cdc snapshot")
+    assert sink.rows("public_log") == [(1, "c")]
+
+    # The table gets a key. Readers keep the old rows until its reload is complete.
+    log.mark("reload-start")
+    log.write("r", (1, "u"))
+    cli.run("sinks", "resume", sink.name)
+    sink.wait(log)
+    assert sink.rows("public_log") == [(1, "c")]
+
+    log.write("r", (2, "c"))
+    log.mark("reload-end")
+    log.write("u", (2, "later"))
+    status = sink.wait(log)
+    assert (sink.rows("public_log"), status["warning"]) == ([(1, "u"), (2, "later")], None)
+
+
+def test_table_that_gets_a_key_in_the_database_catches_up(lake, cli, database):
+    database.sql("CREATE TABLE log (id int, name text); ALTER TABLE log REPLICA IDENTITY FULL")
+    database.sql("INSERT INTO log VALUES (1, 'a'), (2, 'b')")
+    database.capture("public.log")
+    database.sql("UPDATE log SET name = 'c' WHERE id = 1")
+    database.sql("ALTER TABLE log ADD PRIMARY KEY (id)")
+    database.sql("DELETE FROM log WHERE id = 2")
+    database.catch_up()
+
+    directory = lake.broker.work / database.name
+    lake.cleanup.callback(lake.service.request, "DELETE", f"/v1/sinks/{database.name}_lake")
+    cli.run("sinks", "create", f"{database.name}_lake", "--capture", database.name, "--delta", directory, "--wait")
+    table = Delta(lake)
+    table.location = str(directory / "public_log")
+    assert table.select("id", "name") == [(1, "c")]

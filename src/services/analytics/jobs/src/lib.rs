@@ -45,6 +45,7 @@ mod partitioners;
 mod peers;
 mod processing;
 mod progress;
+mod reloads;
 mod request;
 mod routes;
 mod runner;

@@ -41,6 +41,7 @@ use crate::counts::{CommitId, PendingCommits, RecordCounts};
 use crate::login::{OwnerLogin, needs_alter};
 use crate::processing::supervisor;
 use crate::progress::forget_topic;
+use crate::reloads::SearchedOffsets;
 use crate::session::Session;
 use crate::state::{Report, StoredJob};
 use crate::tables::{self, TableNames};
@@ -121,6 +122,7 @@ impl RunningJob {
             sessions_max,
             active_tables: has_separate_tables.then(|| Semaphore::new(tables::ACTIVE_TABLES_MAX)),
             takes_turns: AtomicBool::new(false),
+            searched_offsets: Mutex::default(),
             committing: tokio::sync::Mutex::default(),
             is_stopping: watch::Sender::new(false),
             is_topic_deleted: AtomicBool::new(false),
@@ -245,6 +247,8 @@ pub(crate) struct Runner {
     pub(crate) active_tables: Option<Semaphore>,
     /// Whether the job has more topics than sessions, so that each session must end after a while.
     pub(crate) takes_turns: AtomicBool,
+    /// How far the topics of stopped tables have been searched for a reload.
+    pub(crate) searched_offsets: Mutex<SearchedOffsets>,
     /// Held during a commit if the job's sessions write to one output, where concurrent commits
     /// would conflict.
     pub(crate) committing: tokio::sync::Mutex<()>,

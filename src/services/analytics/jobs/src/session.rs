@@ -41,6 +41,7 @@ use crate::dead_letters::DeadLetters;
 use crate::login::OwnerLogin;
 use crate::loss::{add_warning, dismiss_missing, prune_missing, report_loss, report_missing};
 use crate::progress::{reset_counts, set_committed_offsets, set_end_offsets};
+use crate::reloads::{self, MARKED_PARTITION};
 use crate::runner::Runner;
 use crate::session_policy::BUFFER_PARTITION;
 use crate::state::StoredJob;
@@ -520,6 +521,9 @@ impl<'a> Session<'a> {
             if is_single_partition {
                 self.commit().await?;
             }
+            if self.policy.applies_reloads() && Box::pin(self.skip_to_reload()).await? {
+                return Ok(());
+            }
             return Err(JobError::Fatal(format!("{rejection}; {remedy}")));
         }
 
@@ -550,6 +554,33 @@ impl<'a> Session<'a> {
             self.commit_due = Instant::now();
         }
         Ok(())
+    }
+
+    /// Moves the cursor from a rejected record to the next reload of its table, and returns whether
+    /// there is one.
+    async fn skip_to_reload(&mut self) -> Result<bool, JobError> {
+        let topic = self.reader.refresh().await?;
+        let rejected = self.cursor.position(MARKED_PARTITION);
+        let found = reloads::find_next(self.runner, &self.context, &topic, rejected).await?;
+        let Some(reload) = found else {
+            return Ok(false);
+        };
+        tracing::info!(
+            name = self.context.spec.name,
+            topic = &*topic.name,
+            rejected,
+            reload,
+            "sink skipped to a reload"
+        );
+
+        let log_start = topic.partitions[&MARKED_PARTITION].start;
+        self.held.clear();
+        self.cursor.seek(MARKED_PARTITION, reload);
+        self.reader
+            .start_fingerprint(&mut self.cursor, MARKED_PARTITION, log_start)
+            .await;
+        self.reader.assign(MARKED_PARTITION, reload..i64::MAX);
+        Ok(true)
     }
 
     /// Moves the cursor past the first `count` records of a chunk.

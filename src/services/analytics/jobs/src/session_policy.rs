@@ -49,6 +49,11 @@ impl SessionPolicy {
         self == Self::Merge
     }
 
+    /// Returns whether a capture's reload replaces all that the output has got from earlier records.
+    pub(crate) fn applies_reloads(self) -> bool {
+        self == Self::Merge
+    }
+
     /// Returns whether the topic is a pipeline's buffer, and still had records below `offset` when
     /// the snapshot was taken.
     pub(crate) fn has_buffered_records_below(self, topic: &TopicSnapshot, offset: i64) -> bool {
@@ -87,6 +92,12 @@ impl SessionPolicy {
     /// Returns the advice for a record that the output has rejected.
     pub(crate) fn rejection_remedy(self, spec: &JobSpec) -> String {
         const SKIP: &str = "set --on-error to skip or dead-letter";
+        if spec.capture_sink().is_some() {
+            return format!(
+                "to get past it, correct the source table and read it again with `tailwater cdc \
+                 snapshot`, or {SKIP}"
+            );
+        }
         if self != Self::DrainBuffer {
             return format!("to get past it, {SKIP}");
         }
