@@ -763,3 +763,28 @@ def test_snapshots_among_xa_transactions_have_each_committed_row(database):
         database.capture("t,log", "--encoding", "schemaless-json")
     database.check_equals_topic("t", ["id"])
     database.check_equals_topic("log", ["id"])
+
+
+@pytest.mark.parametrize(
+    ("migration", "table"),
+    [
+        ("ALTER TABLE t RENAME COLUMN email TO address", "t"),
+        ("ALTER TABLE t CHANGE email address varchar(99), ADD email text", "t"),
+        ("ALTER TABLE t CHANGE email address text; ALTER TABLE t CHANGE address contact text", "t"),
+        ("RENAME TABLE t TO u", "u"),
+        ("ALTER TABLE t RENAME u, DROP v", "u"),
+    ],
+)
+def test_renaming_does_not_escape_from_a_mask(database, migration, table):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY, v int, email text); INSERT INTO t VALUES (1, 1, 'secret')")
+    database.capture("*", "--mask-columns", f"{database.name}.t.email=stars:1")
+
+    for statement in migration.split(";"):
+        database.sql(statement)
+    database.sql(f"UPDATE {table} SET id = 2")
+    database.wait_for_pause("may have the values of")
+    database.command("snapshot", "--all")
+    database.cli.run("cdc", "status", database.name, "--wait", status=1, says="paused")
+
+    for message in database.service.broker.consume(database.topic(table)):
+        assert "secret" not in repr((message.key(), message.value(), message.headers()))
