@@ -15,6 +15,7 @@ pub(crate) mod gateways;
 pub(crate) mod groups;
 pub(crate) mod host;
 pub(crate) mod idle;
+pub(crate) mod idle_jobs;
 pub(crate) mod kafka_tools;
 pub(crate) mod links;
 pub(crate) mod offsets;

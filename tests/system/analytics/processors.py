@@ -9,11 +9,21 @@ from pathlib import Path
 from system.harness.deployment import unique
 
 
-def signal_workers(service, number):
+def worker_pids(service, name=""):
+    """Returns the child processes of a service whose names start with `name`."""
+    pids = []
     for stat in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):
-            if stat.read_text().rpartition(")")[2].split()[1] == str(service.process.pid):
-                os.kill(int(stat.parent.name), number)
+            head, _, fields = stat.read_text().rpartition(")")
+            if fields.split()[1] == str(service.process.pid) and f"({name}" in head:
+                pids.append(int(stat.parent.name))
+    return pids
+
+
+def signal_workers(service, number):
+    for pid in worker_pids(service):
+        with contextlib.suppress(OSError):
+            os.kill(pid, number)
 
 
 @contextlib.contextmanager

@@ -8,7 +8,7 @@
 
 use super::*;
 use crate::deployment::System::{Mosquitto, RabbitMq};
-use crate::workloads::{cdc, edge, gateways, processing, services};
+use crate::workloads::{cdc, edge, gateways, idle_jobs, processing, services};
 
 /// Adds the benchmarks of a *link*, Tailwater's built-in mirroring. The servers that a row deploys
 /// are the source of the mirror.
@@ -119,6 +119,10 @@ pub(super) fn transforms_and_views(t: &mut Table<'_>) {
         .target(metric(RECORD_RATE).over("transform/python").at_least(3.0));
     t.row("transform/latency", processing::latency)
         .target(metric(P99).at_most(250_000.0));
+    t.row("idle-jobs", idle_jobs::measure)
+        .fresh()
+        .target(metric(RESIDENT).at_most(f64::from(250 << 20) / 1e6))
+        .target(metric(idle::CPU_SHARE).at_most(2.0));
 }
 
 pub(super) fn captures(t: &mut Table<'_>) {

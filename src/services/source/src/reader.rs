@@ -166,6 +166,17 @@ impl TopicReader {
         cursor.fingerprints.insert(partition, fingerprint);
     }
 
+    /// Treats the records that have been found missing so far as removed while the log was being
+    /// followed. That is right if someone else has watched the log in this reader's absence.
+    pub fn mark_missing_records_observed(&mut self) {
+        let Some(watch) = &mut self.watch else {
+            return;
+        };
+        for record in watch.missing.values_mut() {
+            record.was_observed = true;
+        }
+    }
+
     /// Returns, by partition, the last records that have been found missing since the previous
     /// call. The same record can be found repeatedly.
     ///

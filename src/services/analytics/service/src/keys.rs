@@ -67,6 +67,13 @@ pub(crate) const KEYS: &[Key] = &[
         doc: "Limit on the local state of one materialized view.",
     },
     Key {
+        name: "analytics-suspend-after",
+        shape: "DURATION",
+        default: Some("10s"),
+        doc: "Time after which an idle transform, view or pipeline gives up its process until its \
+              next record or lookup, or `never`.",
+    },
+    Key {
         name: "analytics-index-encrypted",
         shape: SWITCH,
         default: Some("false"),

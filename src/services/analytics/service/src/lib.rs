@@ -88,6 +88,8 @@ pub struct AnalyticsConfig {
     pub indexes_encrypted_topics: bool,
     /// The limit on the local state of one view.
     pub view_state_bytes: u64,
+    /// The time after which the process of an idle job ends, or `None` to keep it.
+    pub suspend_after: Option<Duration>,
     /// How to start the process of a query or a job.
     pub worker: WorkerCommand,
     /// The memory limit of one query.
@@ -158,6 +160,7 @@ pub async fn serve(
         limits: ProcessorLimits {
             state_bytes: config.view_state_bytes,
             stores_encrypted_topics: config.indexes_encrypted_topics,
+            suspend_after: config.suspend_after,
         },
         types: vec![Arc::clone(&pipelines.sinks), search.clone(), pipelines],
         secrets,

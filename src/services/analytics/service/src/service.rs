@@ -79,6 +79,10 @@ impl Service for AnalyticsService {
         let timeout = settings.parse("analytics-query-timeout", |text| {
             duration(text, Duration::from_secs(1), Duration::from_hours(24))
         });
+        let suspend_after = settings.parse("analytics-suspend-after", |text| match text {
+            "never" => Ok(None),
+            _ => duration(text, Duration::from_secs(1), Duration::from_mins(5)).map(Some),
+        });
         let directory = |path: &str| {
             if Path::new(path).is_dir() {
                 Ok(PathBuf::from(path))
@@ -104,6 +108,7 @@ impl Service for AnalyticsService {
             view_state_bytes: settings
                 .parse("analytics-view-state", size)?
                 .expect("the key has a default"),
+            suspend_after: suspend_after?.expect("the key has a default"),
             query_memory_bytes: memory?.expect("the key has a default"),
             query_timeout: timeout?.expect("the key has a default"),
         };
@@ -132,6 +137,7 @@ impl Service for AnalyticsService {
                 allows_insecure: own.allows_insecure,
                 indexes_encrypted_topics: own.indexes_encrypted_topics,
                 view_state_bytes: own.view_state_bytes,
+                suspend_after: own.suspend_after,
                 worker: WorkerCommand {
                     service: "analytics",
                     settings: serde_json::to_string(&(
@@ -208,6 +214,7 @@ struct AnalyticsSettings {
     allows_insecure: bool,
     indexes_encrypted_topics: bool,
     view_state_bytes: u64,
+    suspend_after: Option<Duration>,
     query_memory_bytes: usize,
     query_timeout: Duration,
 }

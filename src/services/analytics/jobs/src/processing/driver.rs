@@ -32,6 +32,7 @@ use tailwater_source::{
 use super::buffer::{BufferUsage, FULL_WARNING};
 use super::inputs::{InputTopic, REFRESH_INTERVAL};
 use super::protocol::{FromWorker, InputSetup, ToWorker};
+use super::suspension::{Suspension, time_until};
 use super::task_history::{HandoverStep, InheritedCounts, TaskHistory};
 use super::{
     InputPartition, Inputs, Outputs, PolledChunk, Processed, Processor, ProcessorContext,
@@ -186,6 +187,8 @@ struct Driver<'a> {
     last_commit_attempt: Instant,
     /// When the status was last sent to the service.
     last_report: Instant,
+    /// When the worker last had something to commit, or else when it started.
+    last_activity: Instant,
 }
 
 /// Requests the metadata of the output topics. Fails if one of the job's own topics was replaced.
@@ -267,6 +270,7 @@ impl<'a> Driver<'a> {
             tombstones: TombstoneWatch::default(),
             last_commit_attempt: Instant::now(),
             last_report: Instant::now(),
+            last_activity: Instant::now(),
         };
         Box::pin(driver.restore()).await?;
         Box::pin(driver.outputs.load_added(&mut driver.inputs.client)).await?;
@@ -435,6 +439,9 @@ impl<'a> Driver<'a> {
         if let Some(loss) = reader.continue_after(cursor).await? {
             report_loss(&mut self.checkpoint.status, &loss);
         }
+        if self.context.setup.was_watched {
+            reader.mark_missing_records_observed();
+        }
         for (&partition, available) in &topic.partitions {
             reader
                 .start_fingerprint(cursor, partition, available.start)
@@ -546,6 +553,8 @@ impl<'a> Driver<'a> {
         if let Some(handler) = self.processor.start(&mut self.outputs)? {
             control.handler.get_or_init(|| handler);
         }
+        self.send(&FromWorker::Started)?;
+        self.last_activity = Instant::now();
 
         let mut refreshed = Instant::now();
         while !control.is_stopping() {
@@ -752,6 +761,7 @@ impl<'a> Driver<'a> {
             let checkpoint_offset = self.commit_transaction(offsets).await?;
             // The transaction is committed, so the status is reported even if this fails.
             outcome = self.processor.committed(checkpoint_offset);
+            self.last_activity = Instant::now();
         }
         self.last_commit_attempt = Instant::now();
 
@@ -843,7 +853,38 @@ impl<'a> Driver<'a> {
         }
         self.send(&FromWorker::Progress(Box::new(status)))?;
         self.last_report = self.last_commit_attempt;
-        Ok(())
+
+        match self.suspension() {
+            Some(suspension) => self.send(&FromWorker::Idle(suspension)),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns what the worker waits for, if it has been idle for long enough to be suspended.
+    fn suspension(&self) -> Option<Suspension> {
+        let setup = &self.context.setup;
+        let delay = setup.limits.suspend_after?;
+
+        // The service cannot wait for an external system in the worker's place.
+        let is_busy = setup.inputs.is_empty()
+            || self.last_activity.elapsed() < delay
+            || self.inputs.lagging().next().is_some()
+            || self.processor.has_unfinished_work()
+            || self.is_buffer_full();
+        if is_busy {
+            return None;
+        }
+
+        // The checkpoint must be renewed even without input.
+        let checkpoint_due_ms = now_ms() + self.checkpoint_age_max_ms - self.checkpoint_age_ms();
+        let processor_timer_ms = self.processor.next_timer_ms().unwrap_or(i64::MAX);
+        let timer_ms = checkpoint_due_ms.min(processor_timer_ms);
+
+        (time_until(timer_ms) >= delay).then(|| Suspension {
+            positions: self.inputs.positions(),
+            output_ids: self.outputs.topic_ids.clone(),
+            timer_ms,
+        })
     }
 }
 

@@ -19,6 +19,7 @@ mod outputs;
 mod protocol;
 pub(crate) mod provision;
 pub(crate) mod supervisor;
+mod suspension;
 mod task_history;
 
 use std::collections::BTreeSet;
@@ -181,6 +182,13 @@ pub trait Processor {
     /// Returns whether the processor needs a commit before it gets more records.
     fn is_full(&self) -> bool {
         false
+    }
+
+    /// Returns when the processor needs [`Self::flush`] even if no record arrives, in Unix
+    /// milliseconds. The worker of an idle job may end until then. A processor returns the current
+    /// time while it has pending work that a restart would lose or delay.
+    fn next_timer_ms(&self) -> Option<i64> {
+        None
     }
 
     /// Adds what the processor has held back to the next commit, and updates `status`. It may pause

@@ -6,12 +6,14 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::{JobOutput, JobSpec, JobStatus, THREADS_MAX};
 use tailwater_source::{AcceptedLoss, Fingerprints, Offsets};
 use uuid::Uuid;
 
+use super::suspension::Suspension;
 use crate::task::Task;
 use crate::{JobError, Secrets, WorkerLogin};
 
@@ -28,6 +30,9 @@ pub struct ProcessorLimits {
     /// Whether local state, which is not encrypted, may come from topics that are encrypted at
     /// rest.
     pub stores_encrypted_topics: bool,
+    /// The time without work after which a job's process may end until it is needed, or `None` to
+    /// keep it.
+    pub suspend_after: Option<Duration>,
 }
 
 /// Everything that a worker needs.
@@ -55,6 +60,8 @@ pub struct ProcessorSetup {
     pub state_file: PathBuf,
     /// The limits.
     pub limits: ProcessorLimits,
+    /// Whether the service has watched the inputs without a break since the last worker ended.
+    pub(super) was_watched: bool,
 }
 
 impl ProcessorSetup {
@@ -108,6 +115,10 @@ pub(super) enum ToWorker {
 pub(super) enum FromWorker {
     /// The worker is restoring its state, or has made other progress without a commit.
     Restoring,
+    /// The worker has restored its state, and can answer requests.
+    Started,
+    /// The worker has nothing to do, and may be stopped. It repeats this every second.
+    Idle(Suspension),
     /// The status as of the last commit.
     Progress(Box<JobStatus>),
     /// Responses have the order of the requests.

@@ -3,25 +3,27 @@
 //!
 //! [`run`] starts a worker process and sends it the job. Three futures then run until one of them
 //! ends. The first receives the worker's statuses and responses, the second sends it requests and
-//! finally the order to stop, and the third watches its CPU time and memory.
+//! finally the order to stop, and the third watches its CPU time and memory. If the worker has ended
+//! because it was idle, [`run`] waits for work and then starts another (see [`super::suspension`]).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::io;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tailwater_analytics_api::{ErrorPolicy, JobState, JobStatus};
-use tailwater_client::now_ms;
 use tailwater_service::{WorkerExit, WorkerProcess, WorkerReceiver, WorkerSender, lock};
 use tailwater_source::{SourceError, TopicSnapshot};
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
 use super::protocol::{FromWorker, InputSetup, ToWorker};
+use super::suspension::{IdleDelay, Suspension, TopicWatch, time_until};
 use super::{ProcessorSetup, provision};
 use crate::login::OwnerLogin;
 use crate::loss::show_loss;
@@ -39,19 +41,94 @@ pub(crate) struct Request {
     pub(crate) responder: Responder,
 }
 
-/// Runs the job's worker until the job is stopped or needs a new token.
+/// The requests for a job. The queue outlasts a suspension, so that no caller notices one.
+struct RequestQueue {
+    receiver: mpsc::Receiver<Request>,
+    /// The request that has ended a suspension.
+    first: Option<Request>,
+}
+
+impl RequestQueue {
+    /// Returns the next request. It never completes after another attempt has replaced the queue.
+    async fn next(&mut self) -> Request {
+        if let Some(request) = self.first.take() {
+            return request;
+        }
+        match self.receiver.recv().await {
+            Some(request) => request,
+            None => std::future::pending().await,
+        }
+    }
+}
+
+/// What the start of a worker follows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Start {
+    /// The job's creation, a change of its settings or of its instance, or an error.
+    Cold,
+    /// A suspension, during which the job's topics may have gone unwatched for a while.
+    Resumed { was_watched: bool },
+}
+
+/// Runs the job until it is stopped or needs a new token. While the job is idle, it has no worker.
 pub(crate) async fn run(runner: &Runner) -> Result<(), JobError> {
     let runtime = &runner.runtime;
+    let job = &runner.job;
+
+    let (sender, receiver) = mpsc::channel(1);
+    runtime.config.jobs.register_worker(job.id, sender);
+    let mut requests = RequestQueue {
+        receiver,
+        first: None,
+    };
+
+    let mut idle_delay = runtime.config.limits.suspend_after.map(IdleDelay::new);
+    let mut start = Start::Cold;
+    loop {
+        let suspend_after = idle_delay.map(IdleDelay::current);
+        let worker = Box::pin(run_worker(runner, &mut requests, start, suspend_after));
+        let Some(suspension) = worker.await? else {
+            return Ok(());
+        };
+
+        let suspended = Instant::now();
+        let was_watched = Box::pin(wait_for_work(runner, &mut requests, &suspension)).await?;
+        if runner.is_stopping() {
+            return Ok(());
+        }
+
+        start = Start::Resumed { was_watched };
+        if let Some(delay) = &mut idle_delay {
+            delay.note_suspension(suspended.elapsed());
+        }
+    }
+}
+
+async fn log_in(runner: &Runner) -> Result<OwnerLogin, JobError> {
+    let job = &runner.job;
+    let owner = &job.definition.owner;
+    Box::pin(OwnerLogin::open(&runner.runtime, owner, &job.settings.spec)).await
+}
+
+/// Runs one worker until it ends. Returns what it waits for if it has ended for lack of work.
+async fn run_worker(
+    runner: &Runner,
+    requests: &mut RequestQueue,
+    start: Start,
+    suspend_after: Option<Duration>,
+) -> Result<Option<Suspension>, JobError> {
     let job = &runner.job;
     let spec = &runner.job.settings.spec;
     check_assignment(runner).await?;
 
-    let mut login = Box::pin(OwnerLogin::open(runtime, &job.definition.owner, spec)).await?;
-    let setup = Box::pin(setup(runner, &mut login)).await?;
+    let mut login = log_in(runner).await?;
+    let mut setup = Box::pin(setup(runner, &mut login)).await?;
+    setup.was_watched = start == Start::Resumed { was_watched: true };
+    setup.limits.suspend_after = suspend_after;
     drop(login.client);
 
     let worker = WorkerProcess::for_job(
-        runtime.config.worker.service,
+        runner.runtime.config.worker.service,
         &spec.kind().to_string(),
         &job.definition.owner,
     );
@@ -59,23 +136,52 @@ pub(crate) async fn run(runner: &Runner) -> Result<(), JobError> {
         JobError::Unavailable(format!("cannot start the job's process: {error}"))
     })?;
 
+    // A cold start can take hours, during which the worker rejects requests. After a suspension the
+    // state is cached, so requests wait for the worker instead.
     let supervisor = Supervisor {
         runner,
         waiting: Mutex::default(),
         has_progressed: AtomicBool::new(false),
+        takes_requests: watch::Sender::new(start == Start::Cold),
+        idle_reports: watch::Sender::new(None),
+        suspension: Mutex::default(),
     };
     let usage = worker.usage();
     let (sender, receiver) = worker.split();
     let ended = tokio::select! {
         biased;
         ended = supervisor.receive(receiver) => ended,
-        Err(error) = supervisor.send(sender, &setup, login.renew_at_ms) => Err(error),
+        Err(error) = supervisor.send(sender, &setup, requests, login.renew_at_ms) => Err(error),
         error = supervisor.enforce_limits(usage) => Ok(Err(error)),
     };
 
     // If the connection to the worker has failed, the way in which the process ended says why.
     let exit = worker.stop().await;
-    ended.unwrap_or_else(|error| Err(explain_exit(&spec.name, exit, &error)))
+    ended.unwrap_or_else(|error| Err(explain_exit(&spec.name, exit, &error)))?;
+    Ok(lock(&supervisor.suspension).take())
+}
+
+/// Waits until a suspended job needs a worker or is stopped. Returns whether its topics have been
+/// watched for all that time.
+async fn wait_for_work(
+    runner: &Runner,
+    requests: &mut RequestQueue,
+    suspension: &Suspension,
+) -> Result<bool, JobError> {
+    let mut watch = TopicWatch::new(suspension, runner.job.task);
+    let mut login = log_in(runner).await?;
+    let timer = sleep(time_until(suspension.timer_ms.min(login.renew_at_ms)));
+
+    let outcome = tokio::select! {
+        outcome = Box::pin(watch.changed(&mut login)) => outcome,
+        request = requests.next() => {
+            requests.first = Some(request);
+            Ok(())
+        }
+        () = timer => Ok(()),
+        () = runner.stop_requested() => Ok(()),
+    };
+    Ok(outcome.is_ok() && watch.is_unbroken())
 }
 
 /// Checks against the latest state that the job is still assigned to this instance of the service.
@@ -163,6 +269,7 @@ async fn setup(runner: &Runner, login: &mut OwnerLogin) -> Result<ProcessorSetup
             .join(STATE_DIRECTORY)
             .join(job.id.to_string()),
         limits: config.limits,
+        was_watched: false,
     })
 }
 
@@ -198,6 +305,12 @@ struct Supervisor<'a> {
     waiting: Mutex<VecDeque<Responder>>,
     /// Whether the worker has reported progress since its CPU time was last measured.
     has_progressed: AtomicBool,
+    /// Whether requests are passed to the worker. Otherwise they stay in their queue.
+    takes_requests: watch::Sender<bool>,
+    /// The worker's latest report that it is idle.
+    idle_reports: watch::Sender<Option<Suspension>>,
+    /// The report because of which the worker has been told to stop, if any.
+    suspension: Mutex<Option<Suspension>>,
 }
 
 impl Supervisor<'_> {
@@ -207,25 +320,31 @@ impl Supervisor<'_> {
         &self,
         mut worker: WorkerSender<'_>,
         setup: &ProcessorSetup,
+        requests: &mut RequestQueue,
         renew_at_ms: i64,
     ) -> io::Result<Infallible> {
-        let (sender, mut requests) = mpsc::channel::<Request>(1);
-        self.runner
-            .runtime
-            .config
-            .jobs
-            .register_worker(setup.id, sender);
         worker.send(setup).await?;
 
-        // Stop the worker when the job is stopped, or when its token must be replaced.
-        let renewal_delay_ms = (renew_at_ms - now_ms()).clamp(0, u32::MAX.into());
-        let renewal = Instant::now() + Duration::from_millis(renewal_delay_ms as u64);
-        let mut stop = std::pin::pin!(timeout_at(renewal, self.runner.stop_requested()));
+        // Stop the worker when the job is stopped, when its token must be replaced, or when it is
+        // idle and has had no request for as long.
+        let mut stop = pin!(timeout(
+            time_until(renew_at_ms),
+            self.runner.stop_requested()
+        ));
+        let mut idle_reports = self.idle_reports.subscribe();
+        let mut busy_until = Instant::now();
         loop {
             tokio::select! {
-                Some(request) = requests.recv() => {
-                                    lock(&self.waiting).push_back(request.responder);
-                                    worker.send(&ToWorker::Request(request.json)).await?;
+                request = self.next_request(requests) => {
+                    busy_until = Instant::now() + setup.limits.suspend_after.unwrap_or_default();
+                    lock(&self.waiting).push_back(request.responder);
+                    worker.send(&ToWorker::Request(request.json)).await?;
+                }
+                _ = idle_reports.changed() => {
+                    if Instant::now() >= busy_until {
+                        lock(&self.suspension).clone_from(&idle_reports.borrow());
+                        break;
+                    }
                 }
                 _ = &mut stop => break,
             }
@@ -234,6 +353,14 @@ impl Supervisor<'_> {
         // The worker answers with `Done` after its last commit, which ends `receive`.
         worker.send(&ToWorker::Stop).await?;
         std::future::pending().await
+    }
+
+    /// Returns the next request once the worker takes requests.
+    async fn next_request(&self, requests: &mut RequestQueue) -> Request {
+        // This cannot fail, because `self` has the sender.
+        let mut takes_requests = self.takes_requests.subscribe();
+        let _ = takes_requests.wait_for(|is_ready| *is_ready).await;
+        requests.next().await
     }
 
     /// Copies a status from the worker to the job's status. An error in it does not mean that the
@@ -289,6 +416,12 @@ impl Supervisor<'_> {
         loop {
             match worker.receive().await?.0 {
                 FromWorker::Restoring => {}
+                FromWorker::Started => {
+                    self.takes_requests.send_replace(true);
+                }
+                FromWorker::Idle(suspension) => {
+                    self.idle_reports.send_replace(Some(suspension));
+                }
                 FromWorker::Progress(status) => self.report(*status),
                 FromWorker::Response(response) => {
                     let responder = lock(&self.waiting).pop_front();
