@@ -6,6 +6,7 @@
 //! of the service. The input is the topic of JSON orders that the `analytics` benchmarks generate.
 
 use std::fs;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Context as _, Result};
@@ -22,6 +23,7 @@ use crate::{http, machine};
 
 pub(crate) const CPU_RATE: &str = "records per CPU second";
 pub(crate) const FLINK_CPU_RATE: &str = "Flink, records per CPU second";
+pub(crate) const BARE_CPU_RATE: &str = "bare Wasmtime, records per CPU second";
 pub(crate) const WINDOW: &str = "SELECT item, window_start, window_end, count(*) AS n, sum(price) \
                                  AS total FROM tumble(orders, _timestamp, interval '1 minute') \
                                  GROUP BY 1, 2, 3";
@@ -77,6 +79,13 @@ impl<'a> Job<'a> {
         )
     }
 
+    /// Returns the records per CPU second of the job's worker and the service together.
+    fn cpu_rate(&self) -> Result<f64> {
+        let worker_ns = machine::cpu_ns(self.worker_pid()?);
+        let service_ns = machine::cpu_ns(self.service.process.pid()?);
+        Ok(self.service.records as f64 * 1e9 / (worker_ns + service_ns) as f64)
+    }
+
     fn worker_pid(&self) -> Result<u32> {
         let parent = self.service.process.pid()?.to_string();
         Ok(
@@ -98,7 +107,7 @@ impl Drop for Job<'_> {
 /// run.
 pub(crate) fn view(deployment: &mut Deployment, sql: &str) -> Result<Sample> {
     let job = Job::run(deployment, "views", &["--sql", sql])?;
-    let cpu_ns = machine::cpu_ns(job.worker_pid()?) + machine::cpu_ns(job.service.process.pid()?);
+    let cpu_rate = job.cpu_rate()?;
     let file = job.deployment.dir().join("flink.sql");
     let records = job.service.records as f64;
     // Export the view as Flink SQL. The input has no tombstones, so drop the `UNION ALL` line,
@@ -121,7 +130,7 @@ pub(crate) fn view(deployment: &mut Deployment, sql: &str) -> Result<Sample> {
         .last()
         .context("Flink printed no time")?
         .parse()?;
-    Ok(Sample::of(CPU_RATE, records * 1e9 / cpu_ns as f64)
+    Ok(Sample::of(CPU_RATE, cpu_rate)
         .with(FLINK_CPU_RATE, records * 1e3 / flink_ms)
         .with(RECORD_RATE, job.records_per_second))
 }
@@ -167,41 +176,80 @@ pub(crate) fn bare_lookup(deployment: &mut Deployment) -> Result<Sample> {
     sequential_gets(deployment, &format!("http://{addr}/schemas/ids/1"))
 }
 
-/// Measures the throughput of a jq transform that copies each record.
+/// Measures a transform with these flags.
+fn transform(deployment: &mut Deployment, flags: &[&str]) -> Result<Sample> {
+    let job = Job::run(deployment, "transforms", flags)?;
+    Ok(Sample::of(CPU_RATE, job.cpu_rate()?).with(RECORD_RATE, job.records_per_second))
+}
+
+/// Measures a jq transform that copies each record.
 pub(crate) fn jq_copy(deployment: &mut Deployment) -> Result<Sample> {
-    Ok(Sample::of(
-        RECORD_RATE,
-        Job::run(deployment, "transforms", &["--jq", "."])?.records_per_second,
-    ))
+    transform(deployment, &["--jq", "."])
+}
+
+/// Creates a project in `dir` with `transforms init`, and returns its directory.
+fn init_project(deployment: &Deployment, dir: &Path, language: &str) -> Result<PathBuf> {
+    let init = format!("transforms init guest --language {language}");
+    output(deployment.tailwater(&init).current_dir(dir))?;
+    Ok(dir.join("guest"))
 }
 
 /// Measures the Rust template, which copies each record. It needs Cargo with the target
 /// `wasm32-unknown-unknown`.
 pub(crate) fn wasm_copy(deployment: &mut Deployment) -> Result<Sample> {
     let dir = deployment.testbed.temp_dir()?;
-    output(
-        deployment
-            .tailwater("transforms init copy --language rust")
-            .current_dir(&dir),
-    )?;
-    output(
-        command("cargo", &[])
-            .args("build --release --target wasm32-unknown-unknown --target-dir ..".split(' '))
-            .current_dir(dir.path().join("copy")),
-    )?;
-    let module = dir.path().join("wasm32-unknown-unknown/release/copy.wasm");
-    Ok(Sample::of(
-        RECORD_RATE,
-        Job::run(
-            deployment,
-            "transforms",
-            &["--wasm", &module.to_string_lossy()],
-        )?
-        .records_per_second,
-    ))
+    let project = init_project(deployment, dir.path(), "rust")?;
+    let mut cargo = command("cargo", &[]);
+    cargo.args("build --release --target wasm32-unknown-unknown --target-dir ..".split(' '));
+    output(cargo.current_dir(project))?;
+
+    let module = dir.path().join("wasm32-unknown-unknown/release/guest.wasm");
+    transform(deployment, &["--wasm", &module.to_string_lossy()])
 }
 
-/// Measures the throughput of a Python client that copies records in transactions.
+/// Measures the Go template, which masks a field, and then the same module with the same values in
+/// `$BARE_WASMTIME_BIN` or the example next to the broker. Both include compiling the module.
+pub(crate) fn go_mask(deployment: &mut Deployment) -> Result<Sample> {
+    let dir = deployment.testbed.temp_dir()?;
+    let project = init_project(deployment, dir.path(), "go")?;
+
+    // The baseline has no variables, so name the orders' field in the source instead.
+    let source = project.join("main.go");
+    fs::write(
+        &source,
+        fs::read_to_string(&source)?.replace("\"email\"", "\"customer\""),
+    )?;
+    let module = dir.path().join("mask.wasm");
+    let mut go = command("go", &[]);
+    go.args(["build", "-buildvcs=false", "-o"]).arg(&module);
+    output(
+        go.env("GOOS", "wasip1")
+            .env("GOARCH", "wasm")
+            .current_dir(project),
+    )?;
+
+    let sample = transform(deployment, &["--wasm", &module.to_string_lossy()])?;
+
+    let values = dir.path().join("orders.jsonl");
+    let addr = deployment.addrs[0];
+    let mut consume = deployment.tailwater(&format!("consume {TOPIC} --decode never -b {addr}"));
+    output(consume.stdout(fs::File::create(&values)?))?;
+
+    let example = deployment
+        .testbed
+        .settings
+        .broker
+        .with_file_name("examples/bare_wasmtime");
+    let program = std::env::var_os("BARE_WASMTIME_BIN").unwrap_or(example.into());
+    let bare = run_driver(command(program, &[]).args([&module, &values]))?;
+    let results = bare
+        .value
+        .as_f64()
+        .context("the baseline printed no count")?;
+    Ok(sample.with(BARE_CPU_RATE, results * 1e3 / bare.elapsed_ms))
+}
+
+/// Measures a Python client that copies records in transactions.
 pub(crate) fn python_copy(deployment: &mut Deployment) -> Result<Sample> {
     let records = Service::start(deployment)?.records.min(PYTHON_RECORDS_MAX);
     let run = run_driver(driver("transactions").args([
@@ -209,10 +257,13 @@ pub(crate) fn python_copy(deployment: &mut Deployment) -> Result<Sample> {
         TOPIC,
         &records.to_string(),
     ]))?;
-    Ok(Sample::of(
-        RECORD_RATE,
-        records as f64 * 1e3 / run.elapsed_ms,
-    ))
+
+    let cpu_ms = run
+        .value
+        .as_f64()
+        .context("the client printed no CPU time")?;
+    let rate = |ms: f64| records as f64 * 1e3 / ms;
+    Ok(Sample::of(CPU_RATE, rate(cpu_ms)).with(RECORD_RATE, rate(run.elapsed_ms)))
 }
 
 /// Measures the time from a produce request until a `read_committed` consumer has the result of a

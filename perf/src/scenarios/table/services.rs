@@ -113,10 +113,21 @@ pub(super) fn transforms_and_views(t: &mut Table<'_>) {
     t.row("lookup/view", processing::lookup)
         .target(metric(P50).over("lookup/bare-axum").at_most(3.0));
     t.row("transform/python", processing::python_copy);
-    t.row("transform/wasm", processing::wasm_copy)
-        .target(metric(RECORD_RATE).over("transform/python").at_least(3.0));
-    t.row("transform/jq", processing::jq_copy)
-        .target(metric(RECORD_RATE).over("transform/python").at_least(3.0));
+    t.row("transform/wasm", processing::wasm_copy).target(
+        metric(processing::CPU_RATE)
+            .over("transform/python")
+            .at_least(1.0),
+    );
+    t.row("transform/jq", processing::jq_copy).target(
+        metric(processing::CPU_RATE)
+            .over("transform/python")
+            .at_least(2.0),
+    );
+    t.row("transform/go", processing::go_mask).target(
+        metric(processing::CPU_RATE)
+            .over_metric(processing::BARE_CPU_RATE)
+            .at_least(0.7),
+    );
     t.row("transform/latency", processing::latency)
         .target(metric(P99).at_most(250_000.0));
     t.row("idle-jobs", idle_jobs::measure)
