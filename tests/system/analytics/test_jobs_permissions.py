@@ -126,6 +126,13 @@ def test_views_and_transforms_have_only_their_owners_permissions(broker, service
     views.wait_for_state("mine", "retrying", "TOPIC_AUTHORIZATION_FAILED")
 
 
+def test_tasks_of_a_transform_need_no_further_permissions(broker, transforms):
+    broker.produce(topic := broker.topic(), orders(3))
+    owner = new_reader(broker, topic, "topic:*=all", "transactional-id:*=write")
+    name = transforms.create(topic=topic, jq=".", tasks=2, user=owner)
+    assert transforms.caught_up(name)["records_written"] == 3
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("lost", ["password", "write"])
 def test_service_is_not_ready_without_working_credentials(broker, cleanup, tmp_path, lost):
