@@ -18,7 +18,10 @@ def at(clock):
     return f"2024-01-01T{clock}:00Z"
 
 
-@pytest.mark.parametrize("columns", ["c.name, o.id", "c.name"], ids=["distinct rows", "copies of one row"])
+@pytest.mark.parametrize(
+    "columns",
+    [pytest.param("c.name, o.id", id="distinct rows", marks=pytest.mark.slow), pytest.param("c.name", id="copies")],
+)
 def test_large_update_takes_several_commits_and_survives_a_kill(broker, service, cli, views, columns):
     orders = broker.topic()
     countries = broker.topic()
