@@ -183,14 +183,14 @@ fn pair_whose_condition_fails_is_counted_until_it_is_gone() {
 fn steps_of_a_large_update_do_not_grow_with_it() {
     for sql in [
         "SELECT l.id, r.n FROM l LEFT JOIN r ON l.k = r.id",
-        "SELECT r.n + 1 FROM l JOIN r ON l.k = r.id",
+        "SELECT r.n FROM l JOIN r ON l.k = r.id",
         "SELECT id FROM l WHERE NOT EXISTS (SELECT 1 FROM r WHERE r.n = l.k)",
         "SELECT id FROM l WHERE k NOT IN (SELECT n FROM r)",
         "SELECT id FROM l WHERE k < (SELECT max(n) FROM r)",
         "SELECT id, (SELECT max(n) FROM r) FROM l",
     ] {
         let largest_step = |rows: i64| {
-            let mut view = stream_and_table().budget(4).build(sql);
+            let mut view = tables().budget(4).build(sql);
             view.insert("r", &["1,,1"]);
             insert_all(&mut view, "l", (0..rows).map(|id| format!("{id},1")));
 
