@@ -37,12 +37,31 @@ CHOICES = {
         "count(DISTINCT n)",
         "sum(DISTINCT n)",
         "median(x)",
+        "percentile_cont(0.9) WITHIN GROUP (ORDER BY x)",
+        "percentile_disc(0.25) WITHIN GROUP (ORDER BY n)",
+        "stddev(n)",
         "var_pop(x)",
         "bool_or(n > 7)",
         "sum(n) FILTER (WHERE {test})",
         ("last_value(n ORDER BY id)", "last(n ORDER BY id)"),
         "string_agg(g, '' ORDER BY id)",
     ],
+    "framed": ["sum(n)", "avg(x)", "count(x)", "min(n)", "max(x)", "median(x)", "count(*) FILTER (WHERE {test})"],
+    "frame": [
+        "ORDER BY _timestamp",
+        "ORDER BY _timestamp RANGE BETWEEN interval '20 seconds' PRECEDING AND interval '30 seconds' FOLLOWING",
+        "ORDER BY _timestamp, id ROWS BETWEEN 4 PRECEDING AND 1 FOLLOWING",
+        "ORDER BY id DESC NULLS FIRST RANGE BETWEEN 30 PRECEDING AND CURRENT ROW",
+    ],
+    "positional": [
+        "lead(n, 2)",
+        "lag(x, 3, 0)",
+        "first_value(n)",
+        "nth_value(x, 3)",
+        "row_number()",
+        "ntile(3)",
+    ],
+    "sets": ["ROLLUP (g, n)", "CUBE (g, n)", "GROUPING SETS ((g), (n), ())"],
     "join": ["JOIN", "LEFT JOIN", "RIGHT JOIN", "FULL JOIN"],
     "order": ["n DESC NULLS FIRST, id", "x, id DESC NULLS FIRST"],
     "not": ["", "NOT"],
@@ -95,6 +114,15 @@ TEMPLATES = [
     "SELECT l.id FROM {source} l WHERE l.x > 50 OR l.n {not} IN (SELECT r.n FROM latest('{b}') r WHERE r.g = l.g)",
     "SELECT id, n - (SELECT max(n) FROM {source}) FROM {source} WHERE x < (SELECT avg(x) FROM {source})",
     "SELECT l.id, (SELECT r.n FROM latest('{b}') r WHERE r._key = l._key) FROM {source} l WHERE l.n > (SELECT count(*) FROM latest('{a}') r WHERE r.g = l.g)",
+]
+# These have windows, constants, grouping sets and the clock.
+TEMPLATES += [
+    "SELECT id, sum(n) OVER w, {framed} OVER w FROM {a} WINDOW w AS (PARTITION BY g ORDER BY _timestamp RANGE interval '1 minute' PRECEDING)",
+    "SELECT id, {framed} OVER (PARTITION BY g {frame}), {framed} OVER (PARTITION BY n {frame}) FROM {source}",
+    "SELECT id, {positional} OVER w, {positional} OVER w, rank() OVER v, dense_rank() OVER v FROM {source} WINDOW w AS (PARTITION BY g ORDER BY _timestamp, id), v AS (ORDER BY n)",
+    "SELECT g, n, grouping(g, n), {aggregate}, percentile_cont(0.3) WITHIN GROUP (ORDER BY x DESC) FROM {source} GROUP BY {sets}",
+    "SELECT * FROM (SELECT g, id FROM {source}) l LEFT JOIN (VALUES ('one', 'g1'), ('two', 'g2')) v(label, g) USING (g)",
+    "SELECT g, {aggregate} FROM {source} WHERE _timestamp + (n - 4) * interval '36500 days' < now() AND _timestamp > current_date - interval '9000 days' GROUP BY g",
 ]
 
 
@@ -234,6 +262,9 @@ def test_flink_computes_the_same_from_the_export(broker, cli, views):
         "SELECT count(*) FROM {a}",
         "SELECT id FROM latest('{a}') WHERE n > (SELECT avg(n) FROM latest('{b}'))",
         "SELECT id FROM latest('{a}') WHERE n NOT IN (SELECT n FROM latest('{b}') WHERE n > 5)",
+        "SELECT id, sum(n) OVER (PARTITION BY g ORDER BY _timestamp RANGE BETWEEN interval '1 minute' PRECEDING AND CURRENT ROW) FROM {a}",
+        "SELECT g, n, grouping(g, n), count(*) FROM latest('{a}') GROUP BY ROLLUP (1, n)",
+        "SELECT id, label FROM {a} l JOIN (VALUES ('g1', 'one'), ('g2', 'second')) v(g, label) ON l.g = v.g",
         f"SELECT window_start, count(*) FROM tumble({timed}, at, interval '2 minutes') GROUP BY 1",
     ]
     names = [views.create(sql=workload.expand(it)[0]) for it in templates]

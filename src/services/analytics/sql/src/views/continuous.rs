@@ -25,7 +25,7 @@ use tailwater_client::Record;
 use tailwater_dataflow::functions::check_constant_operands;
 use tailwater_dataflow::{
     Changes, Dataflow, DataflowError, Input, InputProgress, PartitionId, PlanContext, Removal,
-    SourceTable, StateStore, WatermarkPolicy,
+    SourceTable, StateStore, WatermarkPolicy, plan_temporal_filters,
 };
 use tailwater_jobs::{InputPartition, Inputs, Processed};
 use tailwater_service::{lock, now_ms};
@@ -138,6 +138,13 @@ enum PlanStage {
 fn check_expressions(plan: &LogicalPlan, stage: PlanStage) -> Result<()> {
     let is_optimized = stage == PlanStage::Optimized;
     let check = |expr: &Expr| match expr {
+        Expr::ScalarFunction(call) if matches!(call.name(), "now" | "current_date") => {
+            plan_err!(
+                "a continuous query can have {}() only in a comparison in WHERE or HAVING, such as \
+                 created_at > now() - interval '1 hour'; elsewhere, call it when reading the view",
+                call.name()
+            )
+        }
         Expr::ScalarFunction(call) if call.func.signature().volatility != Volatility::Immutable => {
             plan_err!(
                 "a continuous query cannot have {}(), whose result changes; use a window, or call \
@@ -173,7 +180,7 @@ impl ContinuousQuery {
 
         // Check the plan before the optimizer replaces calls such as `now()` with constants, and
         // again afterwards.
-        let logical = planner.plan(&[]).await?;
+        let logical = plan_temporal_filters(planner.plan(&[]).await?)?;
         let state = planner.state();
         check_expressions(&logical, PlanStage::Unoptimized)?;
         let logical = state.optimize(&logical)?;
@@ -191,6 +198,12 @@ impl ContinuousQuery {
                 emits_on_close: false,
             },
         )?;
+
+        if dataflow.inputs.is_empty() {
+            return Err(ErrorKind::Unsupported.error(
+                "a continuous query must read at least one topic; this one has a constant result",
+            ));
+        }
 
         let mut decoders = Vec::new();
         for (topic, columns) in &dataflow.inputs {

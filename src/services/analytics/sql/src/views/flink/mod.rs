@@ -9,6 +9,7 @@
 //! `_partition`, `_offset` and `_headers` describe the record itself, and all others are fields of
 //! its JSON value.
 
+mod over;
 mod translation;
 
 use std::collections::BTreeSet;
@@ -17,8 +18,9 @@ use std::sync::Arc;
 use datafusion::arrow::datatypes::{DataType, Field, FieldRef};
 use datafusion::sql::sqlparser::ast::Ident;
 use tailwater_analytics_api::{JobSpec, StartPosition};
+use tailwater_dataflow::Dataflow;
 
-use self::translation::{TableSource, translate};
+use self::translation::{TableSource, Translation, translate};
 use super::continuous::{ContinuousQuery, watermark_policy};
 use super::{StoredTable, ViewPlan, settings};
 use crate::error::{ErrorKind, QueryResult};
@@ -172,6 +174,9 @@ struct Source<'a> {
     topic: &'a str,
     stored: &'a StoredTable,
     is_latest: bool,
+    /// Whether it is read from its beginning wherever the view starts, as the right side of an
+    /// as-of join is.
+    is_read_completely: bool,
     /// The columns that the query names or reads.
     fields: Vec<FieldRef>,
     /// The column that needs a watermark.
@@ -199,8 +204,6 @@ impl Source<'_> {
             ));
         } else if stored.has_change_events(is_upsert)? {
             return untranslatable(format_args!("topic {topic}, which has change events,"));
-        } else if is_upsert && spec.start == StartPosition::Latest {
-            return untranslatable("a table that starts at the latest offset");
         }
 
         let mut table = KafkaTable::new(topic, query, is_upsert);
@@ -210,7 +213,7 @@ impl Source<'_> {
                 if stored.is_view { RECORD_KEY } else { "_key" },
                 TableKind::Upsert,
             );
-        } else if spec.start == StartPosition::Latest {
+        } else if spec.start == StartPosition::Latest && !self.is_read_completely {
             table.set("scan.startup.mode", "latest-offset");
         } else {
             table.set("scan.startup.mode", "earliest-offset");
@@ -305,6 +308,28 @@ impl Source<'_> {
     }
 }
 
+/// Checks that each window function is a top-N, or an aggregate over a stream.
+fn check_window_functions(
+    translation: &Translation,
+    dataflow: &Dataflow,
+    plan: &ViewPlan,
+) -> QueryResult<()> {
+    for table in &translation.sorted_tables {
+        if plan.tables.get(table).is_none_or(|stored| stored.is_view) {
+            return untranslatable(format_args!("OVER on {table}, which is not a topic,"));
+        }
+    }
+
+    // The syntax does not show whether a row number has a limit, but the compiled plan does: without
+    // one, it has more of these operators than the aggregates need.
+    let operators = dataflow.explain().into_iter();
+    let over_windows = operators.filter(|line| line.trim_start().starts_with("OverWindow"));
+    if over_windows.count() > translation.sorted_tables.len() {
+        return untranslatable("row_number(), other than alone and with a filter such as `<= 10`,");
+    }
+    Ok(())
+}
+
 /// Outputs the statements that compute a view into the topic `NAME_flink`, in a worker.
 pub(crate) async fn write_statements(
     spec: &JobSpec,
@@ -325,11 +350,10 @@ pub(crate) async fn write_statements(
                 .map(|field| field.name().clone()),
         );
     }
-    let inputs = Box::pin(ContinuousQuery::compile(&view.sql, plan, query))
-        .await?
-        .dataflow
-        .inputs;
+    let compiled = Box::pin(ContinuousQuery::compile(&view.sql, plan, query)).await?;
+    let inputs = &compiled.dataflow.inputs;
     let translation = translate(&view.sql, names)?;
+    check_window_functions(&translation, &compiled.dataflow, plan)?;
 
     let idle_ms = watermark_policy(view).idle_timeout.as_millis();
     let mut statements = vec![
@@ -359,6 +383,7 @@ pub(crate) async fn write_statements(
             topic,
             stored,
             is_latest: *is_latest,
+            is_read_completely: plan.roles.tables.contains(topic),
             fields,
             time_column: translation.time_columns.get(topic).map(String::as_str),
         };

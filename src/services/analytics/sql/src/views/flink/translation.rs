@@ -13,23 +13,24 @@ use std::ops::ControlFlow;
 use datafusion::sql::sqlparser::ast::{
     BinaryOperator as Op, CastKind, DataType, Distinct, ExactNumberInfo, Expr, Function,
     FunctionArguments, GroupByExpr, Ident, Join, JoinConstraint, JoinOperator, OrderByExpr,
-    OrderByKind, Query, Select, SelectItem, Statement, TableAlias, TableFactor, UnaryOperator,
-    VisitMut as _, VisitorMut, WindowType, visit_expressions,
+    OrderByKind, Query, Select, SelectItem, SetExpr, Statement, TableAlias, TableFactor,
+    UnaryOperator, VisitMut as _, VisitorMut, WindowType, visit_expressions,
 };
 
-use super::{interval, quoted, untranslatable};
+use super::{interval, over, quoted, untranslatable};
 use crate::dialect::{Interval, normalized, operands};
 use crate::error::{QueryError, QueryResult};
 use crate::streaming::table_functions::{WindowCall, comma_separated};
 use crate::streaming::{flow, lookup_join};
 
 /// The functions that have the same name and meaning in Flink.
-const SAME_FUNCTIONS: [&str; 16] = [
+const SAME_FUNCTIONS: [&str; 17] = [
     "abs",
     "char_length",
     "coalesce",
     "count",
     "exp",
+    "grouping",
     "ln",
     "lower",
     "max",
@@ -57,6 +58,8 @@ pub(super) struct Translation {
     pub(super) views: Vec<String>,
     /// All names in expressions.
     pub(super) names: BTreeSet<String>,
+    /// The table of each `SELECT` that has aggregates with `OVER`.
+    pub(super) sorted_tables: Vec<String>,
     /// The names of the columns of all topics, and of the aliases seen so far. In `GROUP BY`, such
     /// a name does not refer to a later alias that is spelled the same.
     columns: BTreeSet<String>,
@@ -201,9 +204,29 @@ fn compares_columns(condition: &Expr) -> bool {
     }
 }
 
+/// Returns whether a translated expression is a cast to a double.
+fn is_double(expr: &Expr) -> bool {
+    matches!(expr, Expr::Cast { data_type, .. } if *data_type == DataType::DoublePrecision)
+}
+
+/// Returns the keys of `GROUP BY`, including those inside grouping sets.
+fn group_keys(groups: &mut [Expr]) -> Vec<&mut Expr> {
+    let mut keys = Vec::new();
+    for group in groups {
+        match group {
+            Expr::Rollup(sets) | Expr::Cube(sets) | Expr::GroupingSets(sets) => {
+                keys.extend(sets.iter_mut().flatten());
+            }
+            key => keys.push(key),
+        }
+    }
+    keys
+}
+
 fn translate_call(function: &mut Function) -> QueryResult<()> {
     let name = match function.name.to_string().to_lowercase().as_str() {
         "length" => "char_length",
+        "pow" => "power",
         "stddev" => "stddev_samp",
         "variance" => "var_samp",
         other => other,
@@ -212,6 +235,16 @@ fn translate_call(function: &mut Function) -> QueryResult<()> {
 
     if let Some(WindowType::WindowSpec(window)) = &mut function.over {
         order_nulls(&mut window.order_by);
+    }
+
+    // A power of numerics is exact here, and a double in Flink.
+    if name == "power"
+        && let FunctionArguments::List(list) = &mut function.args
+        && !operands(&mut list.args)
+            .iter()
+            .any(|operand| is_double(operand))
+    {
+        return untranslatable("power(), without a cast of an operand to float8,");
     }
 
     if FRACTIONAL_FUNCTIONS.contains(&&*name)
@@ -314,6 +347,14 @@ impl Translation {
         let window = WindowCall::parse(table)?;
         let plain = table_names(table);
         let alias = match table {
+            // Flink's names for the columns of `VALUES` are not `column1` and so on.
+            TableFactor::Derived {
+                subquery, alias, ..
+            } if matches!(*subquery.body, SetExpr::Values(_))
+                && alias.as_ref().is_none_or(|alias| alias.columns.is_empty()) =>
+            {
+                return untranslatable("VALUES, without names for its columns,");
+            }
             TableFactor::Derived { alias, .. } | TableFactor::NestedJoin { alias, .. } => alias,
             TableFactor::Table {
                 name, alias, args, ..
@@ -452,6 +493,15 @@ impl Translation {
             .and(self.set_time(&table, version.value))
     }
 
+    /// Gives the stream that a `SELECT` sorts for `OVER` its event time.
+    fn sort_stream(&mut self, select: &mut Select) -> QueryResult<()> {
+        if let Some(stream) = over::find(select)? {
+            self.set_time(&stream.table, stream.time_column)?;
+            self.sorted_tables.push(stream.table);
+        }
+        Ok(())
+    }
+
     /// Translates the aliases, `GROUP BY` and as-of joins of a `SELECT` whose expressions have been
     /// translated.
     fn select(&mut self, select: &mut Select) -> QueryResult<()> {
@@ -474,7 +524,7 @@ impl Translation {
             if let SelectItem::UnnamedExpr(expr) | SelectItem::ExprWithAlias { expr, .. } = item
                 && let GroupByExpr::Expressions(groups, _) = &mut select.group_by
             {
-                for group in groups {
+                for group in group_keys(groups) {
                     if references.contains(&group.to_string()) {
                         group.clone_from(expr);
                     }
@@ -542,6 +592,9 @@ impl Translation {
                 ..
             }
             | Expr::Value(_)
+            | Expr::Rollup(_)
+            | Expr::Cube(_)
+            | Expr::GroupingSets(_)
             | Expr::Nested(_)
             | Expr::Case { .. }
             | Expr::Between { .. }
@@ -585,7 +638,7 @@ impl VisitorMut for Translation {
                 "FOR SYSTEM_TIME AS OF PROCTIME() on a topic",
             ));
         }
-        ControlFlow::Continue(())
+        flow(self.sort_stream(select))
     }
 
     fn post_visit_select(&mut self, select: &mut Select) -> ControlFlow<QueryError> {
