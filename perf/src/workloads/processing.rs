@@ -24,6 +24,7 @@ use crate::{http, machine};
 pub(crate) const CPU_RATE: &str = "records per CPU second";
 pub(crate) const FLINK_CPU_RATE: &str = "Flink, records per CPU second";
 pub(crate) const BARE_CPU_RATE: &str = "bare Wasmtime, records per CPU second";
+pub(crate) const STATE_WRITES: &str = "bytes written for each record";
 pub(crate) const WINDOW: &str = "SELECT item, window_start, window_end, count(*) AS n, sum(price) \
                                  AS total FROM tumble(orders, _timestamp, interval '1 minute') \
                                  GROUP BY 1, 2, 3";
@@ -143,6 +144,19 @@ pub(crate) fn many_keys(deployment: &mut Deployment) -> Result<Sample> {
         machine::status_bytes(job.worker_pid()?, "VmHWM") as f64 / 1e6,
     )
     .with(RECORD_RATE, job.records_per_second))
+}
+
+/// Measures what a view writes to the disk for each record, while it counts by a key in random
+/// order. Each order whose ID `divisor` divides is one record, with a new key.
+pub(crate) fn state_writes(deployment: &mut Deployment, divisor: u32) -> Result<Sample> {
+    let sql = format!(
+        "SELECT substr(md5(id::text), 1, 16) AS k, count(*) FROM orders WHERE id % {divisor} = 0 \
+         GROUP BY 1"
+    );
+    let job = Job::run(deployment, "views", &["--sql", &sql])?;
+    let records = job.service.records as f64 / f64::from(divisor);
+    let written_bytes = machine::disk_write_bytes(job.worker_pid()?);
+    Ok(Sample::of(STATE_WRITES, written_bytes as f64 / records))
 }
 
 fn sequential_gets(deployment: &Deployment, url: &str) -> Result<Sample> {

@@ -1,6 +1,5 @@
 """The statements, lookups, bad input and uses of materialized views."""
 
-import itertools
 import json
 import os
 import random
@@ -110,9 +109,9 @@ def test_bad_records_and_schema_changes_follow_the_error_policy(broker, cli, vie
     name = views.create(sql=f"SELECT count(*), sum(10 / o.n) FROM {topic}")
     broker.produce(
         topic,
-        [{"o": {"n": 2, "new": 1}, "other": 1}, {"o": {"n": 0.5}}, "text", *[{"o": {"n": n}} for n in (5, 0, 10)]],
+        [{"o": {"n": 2, "new": 1}, "other": 1}, {"o": {"n": "half"}}, "text", *[{"o": {"n": n}} for n in (5, 0, 10)]],
     )
-    views.wait_for_state(name, "failed", "cannot hold 0.5")
+    views.wait_for_state(name, "failed", "half")
     queries.query(f"SELECT * FROM {name}").rejected(40910, "has failed")
     cli.run("views", "alter", name, "--dead-letter-topic", "rejected")
     assert views.rows(name) == [[4, 18]]
@@ -164,8 +163,8 @@ def test_corrupt_or_oversized_state_and_a_lost_state_topic(broker, service, cli,
     views.wait_for_state(name, "failed", "--analytics-view-state")
     service.flags.pop()
     service.restart()
-    for file in (service.directory / "state").iterdir():
-        file.write_bytes(file.read_bytes()[:4096] + b"\x55" * (file.stat().st_size - 4096))
+    for file in (service.directory / "state").glob("*/tables/*"):
+        file.write_bytes(b"\x55" * 64 + file.read_bytes()[64:])
     broker.produce(topic, [{"n": 2}])
     cli.run("views", "resume", name)
     assert views.rows(name) == [[3]]
@@ -180,18 +179,9 @@ def test_full_state_disk(broker, service, views, cleanup):
     (state := service.directory / "state").mkdir(parents=True, exist_ok=True)
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", state], check=True)
     cleanup.callback(subprocess.run, ["umount", "--lazy", state])
-    rows = ({"k": f"{n:0500}"} for n in itertools.count())
-    broker.produce(topic := broker.topic(), itertools.islice(rows, 3000))
+    broker.produce(topic := broker.topic(), ({"k": os.urandom(2500).hex()} for _ in range(3000)))
     name = views.create(sql=f"SELECT k, count(*) FROM {topic} GROUP BY k")
-    # The store keeps changes in memory until a later commit syncs them, so the view needs further records.
-    views.wait(
-        name,
-        lambda status: (
-            "No space left" in (status["error"] or "")
-            and status["state"] == "retrying"
-            or broker.produce(topic, [next(rows)])
-        ),
-    )
+    views.wait_for_state(name, "retrying", "No space left")
     subprocess.run(["mount", "-o", "remount,size=200m", state], check=True)
     assert [count for _, count in views.rows(name)] == [1] * len(broker.consume(topic))
 

@@ -109,6 +109,12 @@ pub(super) fn transforms_and_views(t: &mut Table<'_>) {
     }
     t.row("view/many-keys", processing::many_keys)
         .target(metric(RESIDENT).at_most(f64::from(512 << 20) / 1e6));
+    for (name, divisor) in [("view/writes/small", 5), ("view/writes/large", 1)] {
+        t.row(name, move |deployment| {
+            processing::state_writes(deployment, divisor)
+        })
+        .target(metric(processing::STATE_WRITES).at_most(400.0));
+    }
     t.row("lookup/bare-axum", processing::bare_lookup);
     t.row("lookup/view", processing::lookup)
         .target(metric(P50).over("lookup/bare-axum").at_most(3.0));

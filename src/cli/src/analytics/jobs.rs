@@ -22,7 +22,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use tailwater_analytics_api::{
     AnalyticsClient, Job, JobKind, JobSettings, JobSpec, JobState, PartitionProgress,
-    ResumeRequest, setting_text,
+    RebuildStatus, ResumeRequest, setting_text,
 };
 use tailwater_settings::client::Target;
 use tailwater_terminal::table::{self, Column, Row};
@@ -425,6 +425,7 @@ impl<O: JobOptions> Jobs<O> {
     /// Prints a job's summary, its settings, and its progress in each partition.
     fn status(&self, job: &Job) -> anyhow::Result<()> {
         self.source_warnings.print(job);
+        warn_of_rebuild(job);
         if self.output.is_non_default() {
             return self.output.print(&COLUMNS, vec![row(job)]);
         }
@@ -494,6 +495,23 @@ fn warn_of_error(job: &Job) {
     if let Some(error) = &job.status.error {
         notice!("warning: {} ({}): {error}", job.spec.name, job.status.state);
     }
+    warn_of_rebuild(job);
+}
+
+/// Says if a view does not have the rows of the query in its settings.
+fn warn_of_rebuild(job: &Job) {
+    let name = &job.spec.name;
+    match &job.status.rebuild {
+        Some(RebuildStatus::Running) => {
+            notice!("{name} is being rebuilt, and has its previous rows until that is done");
+        }
+        Some(RebuildStatus::Failed(reason)) => {
+            notice!(
+                "warning: {name} keeps its previous query, because the new one has failed: {reason}"
+            );
+        }
+        None => {}
+    }
 }
 
 /// Polls a job until it has committed the end offsets in `goal`, or the current end offsets if
@@ -525,7 +543,15 @@ fn catch_up(
             goal.clone_from(&status.partitions);
         }
 
-        let mut is_reached = has_committed(&job, &goal);
+        if let Some(RebuildStatus::Failed(reason)) = &status.rebuild
+            && status.state == JobState::Running
+        {
+            bail!(
+                "{kind} {name} keeps its previous query, because the new one has failed: {reason}"
+            );
+        }
+
+        let mut is_reached = has_committed(&job, &goal) && status.rebuild.is_none();
         let mut activity = format!("lag {}", status.lag());
 
         // For a database source, the snapshot must be over and the position must have reached the

@@ -15,17 +15,14 @@ use super::job_options::{CommonOptions, JobOptions, StartOptions};
 use super::{Jobs, parse_duration_ms};
 
 #[derive(Debug, Args, Serialize)]
-pub(crate) struct QueryOptions {
-    /// SELECT statement
-    #[arg(long)]
-    sql: String,
-    #[command(flatten)]
-    #[serde(flatten)]
-    start: StartOptions,
-}
-
-#[derive(Debug, Args, Serialize)]
 pub(crate) struct ViewOptions {
+    /// SELECT statement. With `alter`, it replaces the view's query
+    #[arg(long)]
+    sql: Option<String>,
+    /// Format of the rows in the view's topic [default: json]
+    #[arg(long, value_name = "FORMAT", value_parser = ["json", "avro"])]
+    #[serde(rename = "format")]
+    value_format: Option<String>,
     /// How far a record may be behind in event time without counting as late [default: 1h]
     #[arg(long = "lateness", value_name = "DURATION", value_parser = parse_duration_ms)]
     lateness_ms: Option<u64>,
@@ -68,7 +65,7 @@ pub(crate) enum ViewAction {
 
 impl JobOptions for ViewOptions {
     const KIND: JobKind = JobKind::View;
-    type Immutable = QueryOptions;
+    type Immutable = StartOptions;
     type Action = ViewAction;
 }
 

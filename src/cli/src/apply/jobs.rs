@@ -166,7 +166,7 @@ pub(super) fn order(changes: &mut [Change]) {
         };
         match (change.verb(), other.verb()) {
             ("delete", "delete") => reads(other_job, job),
-            ("create", "create" | "update") => reads(job, other_job),
+            ("create" | "update", "create" | "update") => reads(job, other_job),
             _ => false,
         }
     };

@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use tailwater_record::Lag;
 
 use crate::{
-    CdcSpec, IndexSpec, JobConnector, PipelineOutput, PipelineSource, PipelineSpec, SinkSpec,
-    SourceStatus, TASKS_MAX, TableRules, TransformSpec, ViewSpec,
+    CdcSpec, IndexSpec, JobConnector, PipelineOutput, PipelineSource, PipelineSpec, RebuildStatus,
+    SinkSpec, SourceStatus, TASKS_MAX, TableRules, TransformSpec, ViewSpec,
 };
 
 /// The topic with the definitions and statuses of all jobs.
@@ -335,7 +335,7 @@ impl JobSpec {
             // An index is rebuilt when its settings change.
             (JobOutput::Index(_), JobOutput::Index(_)) => None,
             (JobOutput::Transform(_), JobOutput::Transform(_)) => None,
-            (JobOutput::View(old), JobOutput::View(new)) => (old.sql != new.sql).then_some("sql"),
+            (JobOutput::View(_), JobOutput::View(_)) => None,
             (JobOutput::Cdc(old), JobOutput::Cdc(new)) => old.immutable_difference(new),
             (JobOutput::Pipeline(old), JobOutput::Pipeline(new)) => old.immutable_difference(new),
             _ => Some("kind"),
@@ -457,6 +457,9 @@ pub struct JobStatus {
     /// The size of a view's state on the instance's disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state_bytes: Option<u64>,
+    /// A view's progress towards a new query or wider types.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebuild: Option<RebuildStatus>,
     /// A capture's progress in its database.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<SourceStatus>,

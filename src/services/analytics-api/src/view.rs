@@ -24,6 +24,40 @@ pub struct ViewSpec {
     /// The topic to which late records are copied, with the headers of dead letters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub late_topic: Option<String>,
+    /// The format of the values in the view's topic.
+    #[serde(default, skip_serializing_if = "ViewFormat::is_json")]
+    pub format: ViewFormat,
+}
+
+/// The format of a view's rows.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ViewFormat {
+    /// A JSON object.
+    #[default]
+    Json,
+    /// An Avro record in Confluent's wire format, whose schema has the subject `VIEW-value`.
+    Avro,
+}
+
+impl ViewFormat {
+    #[expect(
+        clippy::trivially_copy_pass_by_ref,
+        reason = "Serde passes a reference"
+    )]
+    fn is_json(&self) -> bool {
+        *self == Self::Json
+    }
+}
+
+/// The progress of a view towards a new query, or towards wider types.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RebuildStatus {
+    /// The new rows are being computed or written. The view has a lag until that is done.
+    Running,
+    /// The view keeps its previous query, because the new one has failed for this reason.
+    Failed(String),
 }
 
 /// The body of `POST /v1/views/NAME/lookup`.

@@ -1,20 +1,28 @@
 //! The forms in which rows and values are stored.
+//!
+//! A [`RowCodec`] turns the columns of a row into bytes that sort as the values do, for the keys
+//! and values of the store. A [`Datum`] is a single value in the state of an aggregate.
 
+mod column;
+mod number;
+mod row_codec;
+mod row_reader;
+
+use std::mem::discriminant;
 use std::sync::Arc;
 
 use datafusion::arrow::array::{
-    Array, ArrayData, ArrayRef, AsArray as _, Decimal256Array, Float64Array, Int64Array,
-    make_array, new_null_array,
+    Array, ArrayRef, AsArray as _, Decimal256Array, Float64Array, Int64Array, new_null_array,
 };
-use datafusion::arrow::compute::{CastOptions, SortOptions, cast_with_options};
+use datafusion::arrow::compute::{CastOptions, cast_with_options};
 use datafusion::arrow::datatypes::{
-    DECIMAL256_MAX_PRECISION, DataType, Decimal256Type, FieldRef, Float64Type, Int64Type, Schema,
-    i256,
+    ArrowPrimitiveType, DECIMAL256_MAX_PRECISION, DataType, Decimal256Type, Float64Type, Int64Type,
+    Schema, i256,
 };
-use datafusion::arrow::row::{RowConverter, Rows, SortField};
 use datafusion::physical_expr::{PhysicalExprRef, PhysicalSortExpr};
 use serde::{Deserialize, Serialize};
 
+pub use self::row_codec::{EncodedRows, RowCodec};
 use crate::{Changes, Result};
 
 /// Casts an array, and fails rather than return null.
@@ -32,146 +40,6 @@ pub(crate) fn cast(array: &dyn Array, to: &DataType) -> Result<ArrayRef> {
 /// Returns bytes that sort as the times do.
 pub(crate) fn time_key(micros: i64) -> [u8; 8] {
     (micros ^ i64::MIN).to_be_bytes()
-}
-
-/// Replaces maps, which the row format lacks, with lists of their entries.
-fn without_maps(data_type: &DataType) -> DataType {
-    let convert = |field: &FieldRef| {
-        Arc::new(
-            field
-                .as_ref()
-                .clone()
-                .with_data_type(without_maps(field.data_type())),
-        )
-    };
-    match data_type {
-        DataType::Map(item, _) | DataType::List(item) => DataType::List(convert(item)),
-        DataType::Struct(fields) => DataType::Struct(fields.iter().map(convert).collect()),
-        other => other.clone(),
-    }
-}
-
-/// Converts between maps and lists of entries, which have the same buffers.
-fn reinterpret(data: ArrayData, to: &DataType) -> Result<ArrayData> {
-    let fields = match to {
-        _ if data.data_type() == to => return Ok(data),
-        DataType::Map(item, _) | DataType::List(item) => std::slice::from_ref(item),
-        DataType::Struct(fields) => fields,
-        _ => return Ok(data),
-    };
-    let children = data
-        .child_data()
-        .iter()
-        .zip(fields)
-        .map(|(child, field)| reinterpret(child.clone(), field.data_type()))
-        .collect::<Result<_>>()?;
-    Ok(data
-        .into_builder()
-        .data_type(to.clone())
-        .child_data(children)
-        .build()?)
-}
-
-/// A converter between columns and Arrow's row format. Rows sort as their values do, none is a
-/// prefix of another, and each is the concatenation of its columns.
-#[derive(Debug)]
-pub struct RowCodec {
-    types: Vec<DataType>,
-    converter: RowConverter,
-}
-
-/// The result of [`RowCodec::encode`].
-pub struct EncodedRows(Option<Rows>);
-
-impl EncodedRows {
-    /// Returns a row, which is empty if there are no columns.
-    #[must_use]
-    pub fn get(&self, index: usize) -> &[u8] {
-        self.0.as_ref().map_or(&[], |rows| rows.row(index).data())
-    }
-}
-
-impl RowCodec {
-    /// Creates a codec for the columns of `schema`.
-    ///
-    /// # Errors
-    /// The row format lacks the type of a column.
-    pub fn new(schema: &Schema) -> Result<Self> {
-        Self::of_types(
-            schema
-                .fields()
-                .iter()
-                .map(|field| field.data_type().clone()),
-        )
-    }
-
-    pub(crate) fn of_types(types: impl IntoIterator<Item = DataType>) -> Result<Self> {
-        Self::sorted(
-            types
-                .into_iter()
-                .map(|data_type| (data_type, SortOptions::default()))
-                .collect(),
-        )
-    }
-
-    fn sorted(columns: Vec<(DataType, SortOptions)>) -> Result<Self> {
-        let fields = columns.iter().map(|(data_type, options)| {
-            SortField::new_with_options(without_maps(data_type), *options)
-        });
-        let converter = RowConverter::new(fields.collect())?;
-        Ok(Self {
-            types: columns
-                .into_iter()
-                .map(|(data_type, _)| data_type)
-                .collect(),
-            converter,
-        })
-    }
-
-    /// Converts columns to rows.
-    ///
-    /// # Errors
-    /// The columns cannot be cast to the codec's types.
-    pub fn encode(&self, columns: &[ArrayRef]) -> Result<EncodedRows> {
-        let columns: Vec<_> = columns
-            .iter()
-            .zip(&self.types)
-            .map(|(column, to)| {
-                Ok(make_array(reinterpret(
-                    cast(column, to)?.to_data(),
-                    &without_maps(to),
-                )?))
-            })
-            .collect::<Result<_>>()?;
-        Ok(EncodedRows(
-            (!columns.is_empty())
-                .then(|| self.converter.convert_columns(&columns))
-                .transpose()?,
-        ))
-    }
-
-    pub(crate) fn decode<'a>(&self, rows: impl Iterator<Item = &'a [u8]>) -> Result<Vec<ArrayRef>> {
-        let parser = self.converter.parser();
-        let columns = self
-            .converter
-            .convert_rows(rows.map(|row| parser.parse(row)))?;
-        columns
-            .iter()
-            .zip(&self.types)
-            .map(|(column, to)| Ok(make_array(reinterpret(column.to_data(), to)?)))
-            .collect()
-    }
-
-    pub(crate) fn null_row(&self) -> Result<Vec<u8>> {
-        Ok(self
-            .encode(&Vec::from_iter(
-                self.types
-                    .iter()
-                    .map(|data_type| new_null_array(data_type, 1)),
-            ))?
-            .get(0)
-            .to_vec())
-    }
 }
 
 /// Expressions whose values are part of a state key.
@@ -249,38 +117,44 @@ impl Datum {
         }
     }
 
+    /// Returns a decimal with `places` places, which can still be read if its column's type changes.
+    pub(crate) fn fraction(unscaled: i256, places: i8) -> Self {
+        let mut row = Vec::new();
+        number::write_decimal(&mut row, unscaled, places.unsigned_abs().into());
+        Self::Row(row)
+    }
+
     /// Returns the values of an array of numbers or timestamps.
     pub(crate) fn numbers(array: &ArrayRef) -> Result<Vec<Self>> {
+        fn convert<T: ArrowPrimitiveType>(
+            array: &ArrayRef,
+            to: &DataType,
+            variant: impl Fn(T::Native) -> Datum,
+        ) -> Result<Vec<Datum>> {
+            let converted = cast(array, to)?;
+            let values = converted.as_primitive::<T>().iter();
+            Ok(values
+                .map(|value| value.map_or(Datum::Null, &variant))
+                .collect())
+        }
+
         let from = array.data_type();
-        Ok(if from.is_floating() {
-            cast(array, &DataType::Float64)?
-                .as_primitive::<Float64Type>()
-                .iter()
-                .map(|value| value.map_or(Self::Null, Self::Float))
-                .collect()
+        if from.is_floating() {
+            convert::<Float64Type>(array, &DataType::Float64, Self::Float)
         } else if from.is_decimal() {
-            let wide = cast(
-                array,
-                &DataType::Decimal256(DECIMAL256_MAX_PRECISION, scale(from)),
-            )?;
-            wide.as_primitive::<Decimal256Type>()
-                .iter()
-                .map(|value| value.map_or(Self::Null, Self::decimal))
-                .collect()
+            let wide = DataType::Decimal256(DECIMAL256_MAX_PRECISION, scale(from));
+            convert::<Decimal256Type>(array, &wide, Self::decimal)
         } else {
-            cast(array, &DataType::Int64)?
-                .as_primitive::<Int64Type>()
-                .iter()
-                .map(|value| value.map_or(Self::Null, Self::Int))
-                .collect()
-        })
+            convert::<Int64Type>(array, &DataType::Int64, Self::Int)
+        }
     }
 
     /// Returns the values of any array as rows.
     pub(crate) fn rows(array: &ArrayRef) -> Result<Vec<Self>> {
-        let rows =
-            RowCodec::of_types([array.data_type().clone()])?.encode(std::slice::from_ref(array))?;
+        let codec = RowCodec::of_types([array.data_type().clone()])?;
+        let rows = codec.encode(std::slice::from_ref(array))?;
         let nulls = array.logical_nulls();
+
         let datum = |index| {
             if nulls.as_ref().is_some_and(|nulls| nulls.is_null(index)) {
                 Self::Null
@@ -291,56 +165,52 @@ impl Datum {
         Ok((0..array.len()).map(datum).collect())
     }
 
-    /// Returns an array of values that are null or of one variant.
+    /// Returns an array of values. Their variants differ if some were stored before their column's
+    /// type was widened.
     pub(crate) fn to_array(values: &[Self], to: &DataType) -> Result<ArrayRef> {
-        let all = values.iter();
-        let array: ArrayRef = match values.iter().find(|value| **value != Self::Null) {
-            None | Some(Self::Null) => new_null_array(to, values.len()),
-            Some(Self::Int(_)) => Arc::new(Int64Array::from_iter(
-                all.map(|value| Some(value.as_exact()?.as_i128() as i64)),
-            )),
-            Some(Self::Float(_)) => Arc::new(Float64Array::from_iter(all.map(Self::as_float))),
-            Some(Self::Decimal(..)) => Arc::new(
-                Decimal256Array::from_iter(all.map(Self::as_exact))
-                    .with_precision_and_scale(DECIMAL256_MAX_PRECISION, scale(to))?,
-            ),
-            Some(Self::Row(_)) => {
-                let codec = RowCodec::of_types([to.clone()])?;
-                let null = codec.null_row()?;
-                codec
-                    .decode(all.map(|value| {
-                        if let Self::Row(row) = value {
-                            &row[..]
-                        } else {
-                            &null[..]
-                        }
-                    }))?
-                    .remove(0)
+        let mut present = values.iter().filter(|value| **value != Self::Null);
+        let Some(first) = present.next() else {
+            return Ok(new_null_array(to, values.len()));
+        };
+        let is_uniform = present.all(|value| discriminant(value) == discriminant(first));
+
+        let exact = || values.iter().map(Self::as_exact);
+        let array: ArrayRef = match first {
+            Self::Int(_) if is_uniform => {
+                let integers = exact().map(|value| Some(value?.as_i128() as i64));
+                Arc::new(Int64Array::from_iter(integers))
             }
+            Self::Float(_) if is_uniform => {
+                Arc::new(Float64Array::from_iter(values.iter().map(Self::as_float)))
+            }
+            Self::Decimal(..) if is_uniform => {
+                let decimals = Decimal256Array::from_iter(exact());
+                Arc::new(decimals.with_precision_and_scale(DECIMAL256_MAX_PRECISION, scale(to))?)
+            }
+            _ => return Self::decode_as_rows(values, to),
         };
         cast(&array, to)
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use datafusion::arrow::array::StringArray;
+    fn decode_as_rows(values: &[Self], to: &DataType) -> Result<ArrayRef> {
+        let codec = RowCodec::of_types([to.clone()])?;
+        let null = codec.null_row()?;
 
-    use super::*;
-
-    /// Arrow does not promise to keep its row format. If this fails after an update, raise
-    /// `STATE_VERSION`.
-    #[test]
-    fn row_format_is_unchanged() {
-        let columns: [ArrayRef; 3] = [
-            Arc::new(Int64Array::from(vec![5])),
-            Arc::new(StringArray::from(vec!["a"])),
-            Arc::new(Float64Array::from(vec![2.0])),
-        ];
-        let codec = RowCodec::of_types(columns.iter().map(|it| it.data_type().clone())).unwrap();
-        assert_eq!(
-            codec.encode(&columns).unwrap().get(0),
-            b"\x01\x80\0\0\0\0\0\0\x05\x02a\0\0\0\0\0\0\0\x01\x01\xc0\0\0\0\0\0\0\0"
-        );
+        let mut rows = Vec::with_capacity(values.len());
+        for value in values {
+            let mut row = Vec::new();
+            match *value {
+                Self::Null => row.extend_from_slice(&null),
+                Self::Int(value) => number::write_integer(&mut row, value),
+                Self::Float(value) => number::write_float(&mut row, value),
+                Self::Decimal(low, high) => {
+                    let places = scale(to).unsigned_abs().into();
+                    number::write_decimal(&mut row, i256::from_parts(low, high), places);
+                }
+                Self::Row(ref bytes) => row.extend_from_slice(bytes),
+            }
+            rows.push(row);
+        }
+        Ok(codec.decode(rows.iter().map(Vec::as_slice))?.remove(0))
     }
 }

@@ -22,6 +22,18 @@ pub(crate) enum StateBound {
     Unbounded(&'static str),
 }
 
+impl StateBound {
+    /// Returns a letter for the bound, which does not change with the wording of its advice.
+    pub(crate) fn code(self) -> char {
+        match self {
+            Self::Watermark => 'w',
+            Self::Ttl => 't',
+            Self::Clock => 'c',
+            Self::Constant | Self::Input | Self::Unbounded(_) => 'k',
+        }
+    }
+}
+
 /// One kind of an operator's state.
 pub(crate) struct StateDescription {
     /// What is kept, such as "one entry for each group".

@@ -29,9 +29,10 @@ pub struct PlacedJob {
     pub by_administrator: bool,
     /// Whether the job is assigned to this instance.
     pub is_local: bool,
-    /// Text that was stored with the new job and never changes, such as the plan of a view's query.
-    /// See [`Prepared::plan`](crate::Prepared::plan).
+    /// The plan with which the job runs. See [`Prepared::plan`](crate::Prepared::plan).
     pub plan: Arc<str>,
+    /// The plan of the query in a view's settings, which differs during a replacement.
+    pub requested_plan: Arc<str>,
     /// The ID of a view's topic.
     pub topic_id: Option<Uuid>,
     /// Whether this view, or one that it reads, has failed or lacks rows.
@@ -76,6 +77,13 @@ impl JobDirectory {
             Ok(request) => request.visible(name).await.is_ok(),
             Err(_) => false,
         }
+    }
+
+    /// Replaces the settings of a job for `caller`, with the checks and errors of the HTTP API.
+    pub async fn alter(&self, caller: &Caller, spec: JobSpec) -> Result<(), JobError> {
+        let request = self.request(caller, spec.kind()).await?;
+        let job = request.controlled("alter", &spec.name).await?;
+        Box::pin(request.alter(&job, spec, None)).await
     }
 
     /// Changes a connector's job for `caller`, with the checks and errors of the HTTP API. It is a
@@ -185,7 +193,8 @@ impl JobDirectory {
                 id: job.id,
                 by_administrator: job.definition.by_administrator,
                 is_invalid: kind == JobKind::View && invalid.contains(&spec.name),
-                plan: Arc::clone(&job.definition.plan),
+                plan: Arc::clone(&job.published_plan),
+                requested_plan: Arc::clone(job.requested_plan()),
                 topic_id: job.definition.own_topics.get(&spec.name).copied(),
                 is_local: state.is_local(job),
                 job: state.describe(job),

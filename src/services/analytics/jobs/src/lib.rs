@@ -77,7 +77,7 @@ pub use peers::Peers;
 pub use processing::{
     AddTopicError, InputPartition, Inputs, OutputError, Outputs, PolledChunk, Prepared, Processed,
     Processor, ProcessorContext, ProcessorLimits, ProcessorSetup, ProcessorType, RequestHandler,
-    TopicClaim, TruncateError, run_processor,
+    ServiceCalls, TopicClaim, TruncateError, run_processor,
 };
 pub use runtime::{CredentialsLoader, JobRuntime, JobsConfig};
 pub use secrets::Secrets;

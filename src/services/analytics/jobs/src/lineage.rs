@@ -241,9 +241,19 @@ fn check_sole_writer(owner: &JobSpec, other: &JobSpec) -> Result<(), JobError> {
 /// Returns the views that have failed, are retrying or lack rows, and the views that read such a
 /// view. Paused views are left out.
 pub(crate) fn invalid_views(jobs: &[StoredJob]) -> BTreeSet<String> {
-    // One pass is enough. The jobs are ordered by age, and a view is younger than the views that it
-    // reads.
+    // A view with a replaced query can be older than a view that it reads, so repeat until no
+    // further view is found.
     let mut invalid = BTreeSet::new();
+    loop {
+        let count = invalid.len();
+        add_invalid_views(jobs, &mut invalid);
+        if invalid.len() == count {
+            return invalid;
+        }
+    }
+}
+
+fn add_invalid_views(jobs: &[StoredJob], invalid: &mut BTreeSet<String>) {
     for job in jobs {
         let spec = &job.settings.spec;
         if spec.kind() != JobKind::View || job.settings.is_paused {
@@ -264,7 +274,6 @@ pub(crate) fn invalid_views(jobs: &[StoredJob]) -> BTreeSet<String> {
             invalid.insert(spec.name.clone());
         }
     }
-    invalid
 }
 
 /// Returns an edge from each topic to each group that has offsets in it.

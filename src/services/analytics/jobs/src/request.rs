@@ -22,7 +22,9 @@ use axum::http::request::Parts;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use tailwater_analytics_api::{ConnectorConfig, Job, JobKind, JobSpec, StartPosition, TargetState};
+use tailwater_analytics_api::{
+    ConnectorConfig, Job, JobKind, JobSpec, RebuildStatus, StartPosition, TargetState,
+};
 use tailwater_client::{Client, Record, Tokio};
 use tailwater_security::Operation;
 use tailwater_service::{Caller, Priority, ServiceError};
@@ -36,7 +38,7 @@ use crate::loss::show_loss;
 use crate::processing::provision;
 use crate::progress::set_end_offsets;
 use crate::runner::STOP_TIMEOUT;
-use crate::state::{Definition, Entry as _, Settings, StoredJob};
+use crate::state::{Definition, Entry as _, Replacement, Settings, StoredJob};
 use crate::{JobError, JobRuntime, Prepared, access, history, lineage, login, topics, validation};
 
 const BODY_BYTES_MAX: usize = 32 << 10;
@@ -150,6 +152,23 @@ pub(crate) fn priority_of(is_administrator: bool) -> Priority {
 /// Returns the size of a spec as JSON.
 fn spec_bytes(spec: &JobSpec) -> usize {
     json!(spec).to_string().len()
+}
+
+/// Returns what a view stores for a new query, which has `plan` and reads `topics`.
+fn replacement(view: &StoredJob, plan: &str, topics: &[TopicSnapshot]) -> Replacement {
+    let earlier = view.settings.replacement.clone().unwrap_or_default();
+    let mut added_topics = earlier.added_topics;
+    added_topics.retain(|id, _| topics.iter().any(|topic| topic.id == *id));
+
+    for topic in topics {
+        if !topics::is_named(&view.settings.spec, &topic.name) {
+            added_topics.insert(topic.id, topic.end_offsets());
+        }
+    }
+    Replacement {
+        plan: plan.into(),
+        added_topics,
+    }
 }
 
 /// Parses a JSON request body of limited size.
@@ -287,6 +306,7 @@ impl JobRequest {
                 skip_to: Offsets::new(),
                 skip_to_by_topic: BTreeMap::new(),
                 accepted_losses: BTreeMap::new(),
+                replacement: None,
             }),
         };
         let stored = self.store_definition(id, &definition).await;
@@ -338,7 +358,14 @@ impl JobRequest {
 
         // Check for room before anything is written, and again under the lock of `change`.
         let priority = priority_of(access::is_administrator(&self.caller).await?);
-        let new_bytes = spec_bytes(&spec);
+        let has_new_query = self.kind == JobKind::View && !prepared.plan.is_empty();
+        let replacement = has_new_query.then(|| replacement(job, &prepared.plan, &topics));
+        let new_bytes = spec_bytes(&spec)
+            + if has_new_query {
+                prepared.plan.len()
+            } else {
+                0
+            };
         let check_growth = |old: &Settings| {
             let growth = new_bytes.saturating_sub(spec_bytes(&old.spec));
             JobBudget::of(&self.runtime.state()).check_growth(owner, growth, priority)
@@ -353,6 +380,16 @@ impl JobRequest {
 
         let edit = |settings: &mut Settings| {
             check_growth(settings)?;
+
+            // A view's topics and its plan follow from the settings that this request has read.
+            if self.kind == JobKind::View && settings.spec != job.settings.spec {
+                return Err(JobError::Conflict(format!(
+                    "view {name} has just changed; retry"
+                )));
+            }
+            if replacement.is_some() {
+                settings.replacement = replacement;
+            }
             settings.set_spec(spec, based_on)
         };
         self.change("alter", job, edit).await
@@ -593,7 +630,12 @@ impl JobRequest {
         let names = topics::known(&job.spec, &job.status);
         if !access::may_read(&self.caller, &names).await? {
             // Hide the error and the warning, which can quote records.
-            for message in job.status.error.iter_mut().chain(&mut job.status.warning) {
+            let status = &mut job.status;
+            let mut messages = Vec::from_iter(status.error.iter_mut().chain(&mut status.warning));
+            if let Some(RebuildStatus::Failed(reason)) = &mut status.rebuild {
+                messages.push(reason);
+            }
+            for message in messages {
                 *message = format!("hidden, because you may not read topic {}", job.spec.topic);
             }
         } else if job.status.omitted_partitions == 0 {

@@ -9,6 +9,7 @@
 //! |---|---|---|
 //! | `job/JOB_ID` | [`Definition`] | the request that creates the job |
 //! | `settings/JOB_ID` | [`Settings`] | each request that changes the job |
+//! | `plan/JOB_ID` | [`PublishedPlan`] | the instance that has a view, when its plan changes |
 //! | `claim/TASK_ID` | [`Claim`] | the instance that takes the [`Task`] |
 //! | `status/TASK_ID` | [`Report`] | the instance that has the task |
 //! | `instance/INSTANCE_ID` | [`Heartbeat`] | each live instance |
@@ -90,7 +91,7 @@ pub(crate) struct Definition {
     /// with their IDs.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) own_topics: BTreeMap<String, Uuid>,
-    /// Text that was stored with the new job and never changes, such as the plan of a view's query.
+    /// The job's first plan.
     /// See [`Prepared::plan`](crate::Prepared::plan).
     #[serde(default, skip_serializing_if = "str::is_empty")]
     pub(crate) plan: Arc<str>,
@@ -146,7 +147,24 @@ pub(crate) struct Settings {
     /// time, by topic ID.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) accepted_losses: BTreeMap<Uuid, AcceptedLoss>,
+    /// What a view has got with a new query.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) replacement: Option<Replacement>,
 }
+
+/// The part of a view's definition that a new query replaces.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Replacement {
+    /// The plan of the new query.
+    pub(crate) plan: Arc<str>,
+    /// The topics that the view has gained since its creation, with their end offsets at that time,
+    /// by topic ID. The job starts there, and a rebuild reads the earlier records.
+    pub(crate) added_topics: BTreeMap<Uuid, Offsets>,
+}
+
+/// The plan with which a view runs, if that is no longer its first.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PublishedPlan(pub(crate) Arc<str>);
 
 impl Settings {
     pub(crate) fn accepted_loss(&self, topic: Uuid) -> AcceptedLoss {
@@ -232,6 +250,10 @@ impl Entry for Settings {
     const TYPE: &'static str = "settings";
 }
 
+impl Entry for PublishedPlan {
+    const TYPE: &'static str = "plan";
+}
+
 impl Entry for Claim {
     const TYPE: &'static str = "claim";
 }
@@ -262,6 +284,8 @@ pub(crate) struct StoredJob {
     pub(crate) id: Uuid,
     pub(crate) definition: Arc<Definition>,
     pub(crate) settings: Arc<Settings>,
+    /// The plan with which the job runs.
+    pub(crate) published_plan: Arc<str>,
     /// The offset of the settings. A new revision restarts the job, also if it has failed.
     pub(crate) revision: i64,
     /// The task to which the following fields refer.
@@ -279,6 +303,21 @@ pub(crate) struct StoredJob {
 }
 
 impl StoredJob {
+    /// Returns the plan for the job's current settings.
+    pub(crate) fn requested_plan(&self) -> &Arc<str> {
+        let replacement = self.settings.replacement.as_ref();
+        replacement.map_or(&self.definition.plan, |replacement| &replacement.plan)
+    }
+
+    /// Returns where a view starts in a topic that it has gained with a new query.
+    pub(crate) fn start_in_added(&self, topic_id: Uuid) -> Option<&Offsets> {
+        self.settings
+            .replacement
+            .as_ref()?
+            .added_topics
+            .get(&topic_id)
+    }
+
     /// Returns all tasks of the job.
     pub(crate) fn tasks(&self) -> impl Iterator<Item = &Self> {
         std::iter::once(self).chain(&self.other_tasks)
@@ -357,6 +396,7 @@ pub(crate) struct ClusterState {
     pub(crate) instances: Entries<Heartbeat>,
     definitions: Entries<Definition>,
     settings: Entries<Settings>,
+    plans: Entries<PublishedPlan>,
     claims: Entries<Claim>,
     reports: Entries<Report>,
     /// The jobs whose last report was ignored.
@@ -389,6 +429,7 @@ impl ClusterState {
         let stored = match entry_type {
             Definition::TYPE => store(&mut self.definitions, id, record),
             Settings::TYPE => store(&mut self.settings, id, record),
+            PublishedPlan::TYPE => store(&mut self.plans, id, record),
             Claim::TYPE => store(&mut self.claims, id, record),
             Report::TYPE => self.store_report(id, record),
             Heartbeat::TYPE => store(&mut self.instances, id, record),
@@ -468,6 +509,8 @@ impl ClusterState {
     fn assemble(&self, id: Uuid, definition: &StoredEntry<Definition>) -> StoredJob {
         let changed = self.settings.get(&id);
         let settings = changed.map_or(&definition.value.initial, |settings| &settings.value);
+        let published = self.plans.get(&id);
+        let plan = published.map_or(&definition.value.plan, |plan| &plan.value.0);
 
         let mut tasks = Task::all(settings.spec.task_count()).map(|task| {
             let task_id = task.id(id);
@@ -478,6 +521,7 @@ impl ClusterState {
                 id,
                 definition: Arc::clone(&definition.value),
                 settings: Arc::clone(settings),
+                published_plan: Arc::clone(plan),
                 revision: changed.map_or(definition.offset, |settings| settings.offset),
                 instance: claimant.filter(|instance| self.instances.contains_key(instance)),
                 claim_offset: claim.map(|claim| claim.offset),
@@ -507,8 +551,9 @@ impl ClusterState {
             Some(entry) => entry.bytes,
             None => definition.value.initial.bytes(),
         };
+        let plan = self.plans.get(&id).map_or(0, |entry| entry.bytes);
         let reports = Task::all(TASKS_MAX).filter_map(|task| self.reports.get(&task.id(id)));
-        definition.bytes + settings + reports.map(|entry| entry.bytes).sum::<usize>()
+        definition.bytes + settings + plan + reports.map(|entry| entry.bytes).sum::<usize>()
     }
 
     pub(crate) fn find(&self, kind: JobKind, name: &str) -> Option<StoredJob> {
@@ -602,6 +647,7 @@ impl ClusterState {
         [
             tombstones(&self.definitions, is_gone),
             tombstones(&self.settings, is_gone),
+            tombstones(&self.plans, is_gone),
             tombstones(&self.claims, is_gone),
             tombstones(&self.reports, is_gone),
         ]
@@ -719,6 +765,7 @@ mod tests {
             skip_to: Offsets::new(),
             skip_to_by_topic: BTreeMap::new(),
             accepted_losses: BTreeMap::new(),
+            replacement: None,
         });
         append(
             state,

@@ -8,11 +8,12 @@
 //!
 //! This code runs in the query's worker process, and sends requests to the *service*, its parent. A
 //! *view* is a materialized view, whose rows are the records of a topic. A *continuous* query
-//! keeps running as records arrive. Both have stored columns, which never widen.
+//! keeps running as records arrive. Both have stored columns, which this module does not widen.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use datafusion::execution::memory_pool::MemoryReservation;
 use serde_bytes::ByteBuf;
@@ -41,6 +42,10 @@ const EXAMINED_BYTES_MAX: usize = 1 << 30;
 const RECORD_BYTES_MIN: usize = 512;
 /// How often a query may restart with wider types.
 const RESTARTS_MAX: u32 = 20;
+
+/// How long a query waits for a view that is switching to a new query, and how often it looks.
+const SWITCH_WAIT: Duration = Duration::from_secs(30);
+const SWITCH_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) const DATABASE: &str = "tailwater";
 pub(crate) const SCHEMA: &str = "public";
@@ -220,13 +225,47 @@ impl TopicCatalog {
         Ok(table)
     }
 
+    /// Returns the table of a view, with offsets up to which its topic has whole rows of one query.
+    /// The service has returned `view` after the offsets of `topic` were requested.
+    async fn load_view(
+        &self,
+        mut topic: TopicSnapshot,
+        mut view: StoredTable,
+    ) -> QueryResult<TopicTable> {
+        if view.version == 0 {
+            return self.stored_table(topic, view);
+        }
+
+        // The offsets are good if the view was the same before and after them, and not switching.
+        let mut client = self.query.connect().await?;
+        let deadline = Instant::now() + SWITCH_WAIT;
+        while Instant::now() < deadline {
+            topic = TopicSnapshot::load(&mut client, &topic.name).await?;
+            let request = WorkerMessage::FindView(topic.id);
+            let latest: Option<StoredTable> = self.query.service.request(&request)?;
+            let latest =
+                latest.ok_or_else(|| SourceError::UnknownTopic(Arc::clone(&topic.name)))?;
+
+            if latest.is_switching {
+                tokio::time::sleep(SWITCH_POLL_INTERVAL).await;
+            } else if latest == view {
+                return self.stored_table(topic, view);
+            }
+            view = latest;
+        }
+        Err(ErrorKind::Unavailable.error(format!(
+            "view {} is writing the rows of its new query; retry later",
+            topic.name
+        )))
+    }
+
     /// Samples a topic and derives its columns.
     async fn load(&self, name: &str) -> QueryResult<TopicTable> {
         let mut client = self.query.connect().await?;
         let topic = TopicSnapshot::load(&mut client, name).await?;
         let sample = TopicReader::new(client, &topic).sample().await?;
         if let Some(view) = self.find_view(&topic, &sample)? {
-            return self.stored_table(topic, view);
+            return Box::pin(self.load_view(topic, view)).await;
         }
 
         let mut types = TopicTypes::discover(name, self.query.registry.as_ref(), &sample, None)?;

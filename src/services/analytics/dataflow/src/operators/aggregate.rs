@@ -317,6 +317,43 @@ impl Operator for Aggregate {
         self.finish(output, step)
     }
 
+    fn can_replay(&self) -> bool {
+        // Closed windows have left the state, and so have the expired rows of DISTINCT.
+        match self.expiry {
+            GroupExpiry::Never => !self.emits_on_close,
+            GroupExpiry::Ttl { .. } => !self.emits_on_close && !self.calls.is_empty(),
+            GroupExpiry::Window { .. } | GroupExpiry::Session { .. } => false,
+        }
+    }
+
+    /// Emits the next groups of a replay.
+    fn resume(&self, step: &mut Step<'_>) -> Result<Changes> {
+        let cursor_key = step.keys.variable("replay");
+        let prefix = step.keys.data(&[&time_key(NO_WINDOW), &[GROUP]]);
+        let mut range = prefixed(&prefix);
+        if let Some(cursor) = step.store.get(&cursor_key)? {
+            range.start = cursor;
+        }
+
+        let mut output = GroupChanges::default();
+        let mut cursor = None;
+        step.store.scan(range, |key, value| {
+            if output.results.len() >= step.budget() {
+                cursor = Some(key.to_vec());
+                return Ok(false);
+            }
+            let results = decode::<GroupState>(value)?.results();
+            output.push(&key[prefix.len()..], results, 1)?;
+            Ok(true)
+        })?;
+
+        if cursor.is_some() {
+            step.defer();
+        }
+        step.store.put(cursor_key, cursor)?;
+        self.finish(output, step)
+    }
+
     fn on_timers(&self, step: &mut Step<'_>) -> Result<Changes> {
         let mut output = GroupChanges::default();
         while let Some(timer) = step.next_timer()? {

@@ -43,4 +43,10 @@ pub(crate) trait Operator {
     fn resume(&self, step: &mut Step<'_>) -> Result<Changes> {
         Ok(Changes::empty(step.schema))
     }
+
+    /// Returns whether the state has the operator's whole output, and [`Operator::resume`] emits all
+    /// of it again.
+    fn can_replay(&self) -> bool {
+        false
+    }
 }

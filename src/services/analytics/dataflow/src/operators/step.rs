@@ -58,6 +58,11 @@ impl KeySpace {
         key
     }
 
+    /// Returns a key that precedes all of the operator's, and follows those of earlier operators.
+    pub(crate) fn start(self) -> Vec<u8> {
+        self.key(0, &[])
+    }
+
     /// Returns the key that consists of `parts`, in the operator's main range.
     pub(crate) fn data(self, parts: &[&[u8]]) -> Vec<u8> {
         self.key(b'd', parts)

@@ -13,6 +13,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use std::{io, thread};
@@ -30,6 +31,7 @@ use tailwater_source::{
 };
 
 use super::buffer::{BufferUsage, FULL_WARNING};
+use super::calls::{Reply, ServiceCalls};
 use super::inputs::{InputTopic, REFRESH_INTERVAL};
 use super::protocol::{FromWorker, InputSetup, ToWorker};
 use super::suspension::{Suspension, time_until};
@@ -101,10 +103,13 @@ struct Control {
 
 impl Control {
     /// Handles the service's messages until the channel fails.
-    fn serve(&self, channel: &WorkerChannel) -> io::Result<()> {
+    fn serve(&self, channel: &WorkerChannel, replies: &SyncSender<Reply>) -> io::Result<()> {
         loop {
             match channel.receive()? {
                 ToWorker::Stop => self.is_stopping.store(true, Ordering::Relaxed),
+                ToWorker::Reply(reply) => {
+                    replies.send(reply).map_err(|_| io::ErrorKind::BrokenPipe)?
+                }
                 ToWorker::Request(request) => {
                     let response = match self.handler.get() {
                         Some(handle) => handle(&request),
@@ -139,7 +144,9 @@ pub fn run_processor(
 
     let settings = load(&setup.login.settings).map_err(io::Error::other)?;
     let ClientSettings { kafka, registry } = setup.login.apply(&settings)?;
+    let (service, replies) = ServiceCalls::new(Arc::clone(&channel));
     let context = ProcessorContext {
+        service,
         setup,
         kafka,
         registry,
@@ -167,7 +174,7 @@ pub fn run_processor(
         .stack_size(STACK_BYTES)
         .spawn(drive)?;
 
-    control.serve(&channel)
+    control.serve(&channel, &replies)
 }
 
 /// A processor with its inputs, its outputs and the producer of its transactions.
@@ -820,6 +827,8 @@ impl<'a> Driver<'a> {
         &mut self,
         offsets: BTreeMap<String, Offsets>,
     ) -> Result<i64, JobError> {
+        let fingerprints = &mut self.checkpoint.fingerprints;
+        fingerprints.retain(|name, _| offsets.contains_key(name));
         self.checkpoint.offsets = offsets;
         for (name, topic) in &self.inputs.topics {
             self.checkpoint
@@ -844,9 +853,12 @@ impl<'a> Driver<'a> {
         let mut status = self.checkpoint.status.clone();
         status.records_written += self.inherited_counts.written;
         status.records_rejected += self.inherited_counts.rejected;
+        let finished = self.processor.finished_offsets();
         status.partitions = self.inputs.progress(
             self.context.setup.spec.has_several_topics(),
-            self.checkpoint.finished_offsets.as_ref(),
+            finished
+                .as_ref()
+                .or(self.checkpoint.finished_offsets.as_ref()),
         );
         if self.is_buffer_full() {
             status.warning = Some(FULL_WARNING.to_owned());

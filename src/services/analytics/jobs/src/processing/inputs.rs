@@ -90,6 +90,8 @@ pub struct Inputs {
     partitions: BTreeMap<InputPartition, PartitionState>,
     /// The topics that are read before the others.
     tables: BTreeSet<String>,
+    /// The offsets at which reading stops, by topic, if it does not follow the logs to their ends.
+    stop_offsets: Option<BTreeMap<String, Offsets>>,
     refresh_due: Instant,
     has_refreshed: bool,
     /// Whether the last poll returned nothing.
@@ -110,6 +112,7 @@ impl Inputs {
             topics: BTreeMap::new(),
             partitions: BTreeMap::new(),
             tables: BTreeSet::new(),
+            stop_offsets: None,
             refresh_due: Instant::now(),
             has_refreshed: false,
             was_idle: false,
@@ -147,6 +150,27 @@ impl Inputs {
     /// Sets the tables: the topics that polls read to their end before they return other records.
     pub fn set_tables(&mut self, tables: BTreeSet<String>) {
         self.tables = tables;
+    }
+
+    /// Makes the following polls stop at these offsets, by topic. They leave out other partitions.
+    pub fn stop_at(&mut self, offsets: BTreeMap<String, Offsets>) {
+        self.stop_offsets = Some(offsets);
+    }
+
+    fn stop_offset(&self, input: &InputPartition) -> i64 {
+        let Some(topics) = &self.stop_offsets else {
+            return i64::MAX;
+        };
+        let offsets = topics.get(&*input.topic);
+        offsets
+            .and_then(|offsets| offsets.get(&input.partition))
+            .copied()
+            .unwrap_or(0)
+    }
+
+    /// Returns the offset up to which a partition is known to have records that polls return.
+    fn known_end(&self, input: &InputPartition, state: &PartitionState) -> i64 {
+        state.last_stable_offset.min(self.stop_offset(input))
     }
 
     /// Requests the end offsets of all topics, and starts to read their new partitions.
@@ -191,11 +215,15 @@ impl Inputs {
 
         // Fetch from the cursors. An empty range unassigns a paused partition.
         for (input, state) in &self.partitions {
+            let end = if state.is_paused {
+                0
+            } else {
+                self.stop_offset(input)
+            };
             let topic = self
                 .topics
                 .get_mut(&input.topic)
                 .expect("each topic has a reader");
-            let end = if state.is_paused { 0 } else { i64::MAX };
             let start = topic.cursor.position(input.partition);
             topic.reader.assign(input.partition, start..end);
         }
@@ -276,7 +304,7 @@ impl Inputs {
                 return true;
             }
             let fetched_end = fetched_ends.get(input).copied();
-            fetched_end.unwrap_or_else(|| self.position(input)) >= state.last_stable_offset
+            fetched_end.unwrap_or_else(|| self.position(input)) >= self.known_end(input, state)
         })
     }
 
@@ -319,7 +347,7 @@ impl Inputs {
     pub fn lagging(&self) -> impl Iterator<Item = &InputPartition> {
         self.partitions
             .iter()
-            .filter(|(input, state)| self.position(input) < state.last_stable_offset)
+            .filter(|(input, state)| self.position(input) < self.known_end(input, state))
             .map(|(input, _)| input)
     }
 
@@ -347,7 +375,8 @@ impl Inputs {
     }
 
     /// Returns the positions by topic.
-    pub(super) fn positions(&self) -> BTreeMap<String, Offsets> {
+    #[must_use]
+    pub fn positions(&self) -> BTreeMap<String, Offsets> {
         self.topics
             .iter()
             .map(|(name, topic)| (name.to_string(), topic.cursor.positions().clone()))

@@ -12,6 +12,7 @@
 
 mod added_topics;
 mod buffer;
+mod calls;
 mod driver;
 mod inputs;
 mod output_topic;
@@ -22,7 +23,7 @@ pub(crate) mod supervisor;
 mod suspension;
 mod task_history;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -30,10 +31,11 @@ use async_trait::async_trait;
 use tailwater_analytics_api::{Job, JobKind, JobSpec, JobStatus};
 use tailwater_client::{Config, Record};
 use tailwater_service::{Caller, WorkerChannel};
-use tailwater_source::RegistryClient;
+use tailwater_source::{Offsets, RegistryClient};
 use uuid::Uuid;
 
 pub use self::added_topics::{AddTopicError, TopicClaim};
+pub use self::calls::ServiceCalls;
 pub use self::driver::run_processor;
 pub use self::inputs::{InputPartition, Inputs, PolledChunk};
 pub use self::outputs::{OutputError, Outputs, TruncateError};
@@ -69,7 +71,8 @@ pub trait ProcessorType: Send + Sync {
 /// What a processor needs besides its settings.
 #[derive(Default)]
 pub struct Prepared {
-    /// Text that is stored with a new job and never changes, such as the plan of a view's query.
+    /// Text that is stored with a new job, such as the plan of a view's query. If it is not empty
+    /// for an existing view, the view has a new query.
     pub plan: String,
     /// Records for its state topic.
     pub records: Vec<Record>,
@@ -88,6 +91,8 @@ pub struct ProcessorContext {
     pub registry: Option<RegistryClient>,
     /// The connection to the service, which the driver reads.
     pub channel: Arc<WorkerChannel>,
+    /// The calls to the service.
+    pub service: ServiceCalls,
 }
 
 impl ProcessorContext {
@@ -171,6 +176,12 @@ pub trait Processor {
     /// Does a limited part of the unfinished work.
     fn resume(&mut self, _outputs: &mut Outputs) -> Result<(), JobError> {
         Ok(())
+    }
+
+    /// Returns the offsets that the status shows as committed, if the processor is further behind
+    /// than its input.
+    fn finished_offsets(&self) -> Option<BTreeMap<String, Offsets>> {
+        None
     }
 
     /// Reads an external system until `deadline` or until `outputs` is full. It is called before

@@ -278,6 +278,20 @@ impl Outputs {
         }
     }
 
+    /// Gives the detached topic `name` the size limit that it has in `outer`, less `reserved_bytes`.
+    pub fn limit_like(&mut self, outer: &Self, name: &str, reserved_bytes: usize) {
+        if let Some(topic) = self.topics.get_mut(name) {
+            topic.bytes_max = outer.topics[name].bytes_max.saturating_sub(reserved_bytes);
+        }
+    }
+
+    /// Removes and returns the records of detached outputs that have one topic and no state.
+    pub fn take_records(&mut self) -> Vec<Record> {
+        self.bytes = 0;
+        let records = std::mem::take(&mut self.records);
+        records.into_iter().map(|pending| pending.record).collect()
+    }
+
     /// Moves the state of detached outputs to `outer`, and returns their results with their topics.
     pub fn take_results(&mut self, outer: &mut Self) -> Vec<(Arc<str>, Record)> {
         self.bytes = 0;

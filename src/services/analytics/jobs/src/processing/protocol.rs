@@ -13,6 +13,7 @@ use tailwater_analytics_api::{JobOutput, JobSpec, JobStatus, THREADS_MAX};
 use tailwater_source::{AcceptedLoss, Fingerprints, Offsets};
 use uuid::Uuid;
 
+use super::calls::{Call, Reply};
 use super::suspension::Suspension;
 use crate::task::Task;
 use crate::{JobError, Secrets, WorkerLogin};
@@ -52,9 +53,10 @@ pub struct ProcessorSetup {
     pub(super) own_topics: BTreeMap<String, Uuid>,
     /// The job's settings.
     pub spec: JobSpec,
-    /// Text that was stored with the new job and never changes, such as the plan of a view's query.
-    /// See [`Prepared::plan`](super::Prepared::plan).
+    /// The plan for these settings. See [`Prepared::plan`](super::Prepared::plan).
     pub plan: String,
+    /// The plan with which the job has run so far, as far as the service knows.
+    pub published_plan: String,
     /// The path of a file or a directory in which state may be cached. It is deleted when the job
     /// leaves this instance.
     pub state_file: PathBuf,
@@ -79,6 +81,30 @@ impl ProcessorSetup {
 
     pub(super) fn memory_bytes_max(&self) -> usize {
         MEMORY_BYTES + (self.threads_max() - 1) * THREAD_MEMORY_BYTES
+    }
+
+    /// Returns a number that grows whenever the job is changed or resumed.
+    #[must_use]
+    pub fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    /// Returns the number of the job's input topics.
+    #[must_use]
+    pub fn input_count(&self) -> usize {
+        self.inputs.len()
+    }
+
+    /// Returns the offsets at which the job has started to read a topic.
+    #[must_use]
+    pub fn start(&self, topic: &str) -> Option<&Offsets> {
+        Some(&self.inputs.get(topic)?.start)
+    }
+
+    /// Returns the offsets of a topic below which a user has accepted the loss of records, if any.
+    #[must_use]
+    pub fn accepted_start(&self, topic: &str) -> Option<&Offsets> {
+        Some(&self.inputs.get(topic)?.skip_to).filter(|offsets| !offsets.is_empty())
     }
 
     /// Returns the number of partitions that the job's input topics had when the job was created.
@@ -109,6 +135,8 @@ pub(super) enum ToWorker {
     Stop,
     /// A JSON request for the processor's [`RequestHandler`](super::RequestHandler).
     Request(String),
+    /// The reply to the worker's call.
+    Reply(Reply),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -123,6 +151,8 @@ pub(super) enum FromWorker {
     Progress(Box<JobStatus>),
     /// Responses have the order of the requests.
     Response(Result<String, Failure>),
+    /// A call, whose reply the worker waits for.
+    Call(Call),
     /// The worker has ended.
     Done(Result<(), Failure>),
 }

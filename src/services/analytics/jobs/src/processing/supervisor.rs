@@ -17,11 +17,12 @@ use std::time::Duration;
 
 use tailwater_analytics_api::{ErrorPolicy, JobState, JobStatus};
 use tailwater_service::{WorkerExit, WorkerProcess, WorkerReceiver, WorkerSender, lock};
-use tailwater_source::{SourceError, TopicSnapshot};
-use tokio::sync::{mpsc, oneshot, watch};
+use tailwater_source::{Fingerprints, SourceError, TopicSnapshot};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
+use super::calls::{self, Reply};
 use super::protocol::{FromWorker, InputSetup, ToWorker};
 use super::suspension::{IdleDelay, Suspension, TopicWatch, time_until};
 use super::{ProcessorSetup, provision};
@@ -141,6 +142,8 @@ async fn run_worker(
     let supervisor = Supervisor {
         runner,
         waiting: Mutex::default(),
+        reply: Mutex::default(),
+        has_reply: Notify::new(),
         has_progressed: AtomicBool::new(false),
         takes_requests: watch::Sender::new(start == Start::Cold),
         idle_reports: watch::Sender::new(None),
@@ -233,25 +236,40 @@ async fn setup(runner: &Runner, login: &mut OwnerLogin) -> Result<ProcessorSetup
     let mut inputs = BTreeMap::new();
     for name in topics::selectors(&settings.spec) {
         let id = TopicSnapshot::load(&mut login.client, name).await?.id;
-        if !job.definition.had_topic(id) {
+        let added_start = job.start_in_added(id);
+        if added_start.is_none() && !job.definition.had_topic(id) {
             return Err(JobError::Fatal(format!(
                 "{}; delete this {} and create a new one",
                 SourceError::Recreated(name.into()),
                 settings.spec.kind()
             )));
         }
+        let (start, start_fingerprints) = match added_start {
+            Some(start) => (start.clone(), Fingerprints::new()),
+            None => (
+                job.definition.start_in(id),
+                job.definition.start_fingerprints_in(id),
+            ),
+        };
         let skip_to = settings.skip_to_in(id);
         inputs.insert(
             name.to_owned(),
             InputSetup {
                 id,
-                start: job.definition.start_in(id),
-                start_fingerprints: job.definition.start_fingerprints_in(id),
+                start,
+                start_fingerprints,
                 skip_to,
                 accepted_loss: settings.accepted_loss(id),
             },
         );
     }
+
+    // An earlier worker may have published a plan since the runner got the job.
+    let latest = runner
+        .runtime
+        .state()
+        .find(settings.spec.kind(), &settings.spec.name);
+    let published_plan = latest.as_ref().unwrap_or(job).published_plan.to_string();
 
     provision::check_encryption(&mut login.client, &settings.spec, config.limits).await?;
     Ok(ProcessorSetup {
@@ -263,7 +281,8 @@ async fn setup(runner: &Runner, login: &mut OwnerLogin) -> Result<ProcessorSetup
         inputs,
         own_topics: job.definition.own_topics.clone(),
         spec: settings.spec.clone(),
-        plan: job.definition.plan.to_string(),
+        plan: job.requested_plan().to_string(),
+        published_plan,
         state_file: config
             .directory
             .join(STATE_DIRECTORY)
@@ -303,6 +322,9 @@ struct Supervisor<'a> {
     runner: &'a Runner,
     /// The callers that wait for a response, in the order of their requests.
     waiting: Mutex<VecDeque<Responder>>,
+    /// The reply to the worker's call, until it has been sent.
+    reply: Mutex<Option<Reply>>,
+    has_reply: Notify,
     /// Whether the worker has reported progress since its CPU time was last measured.
     has_progressed: AtomicBool,
     /// Whether requests are passed to the worker. Otherwise they stay in their queue.
@@ -346,13 +368,27 @@ impl Supervisor<'_> {
                         break;
                     }
                 }
+                reply = self.next_reply() => worker.send(&ToWorker::Reply(reply)).await?,
                 _ = &mut stop => break,
             }
         }
 
         // The worker answers with `Done` after its last commit, which ends `receive`.
         worker.send(&ToWorker::Stop).await?;
-        std::future::pending().await
+        loop {
+            worker
+                .send(&ToWorker::Reply(self.next_reply().await))
+                .await?;
+        }
+    }
+
+    async fn next_reply(&self) -> Reply {
+        loop {
+            if let Some(reply) = lock(&self.reply).take() {
+                return reply;
+            }
+            self.has_reply.notified().await;
+        }
     }
 
     /// Returns the next request once the worker takes requests.
@@ -431,6 +467,11 @@ impl Supervisor<'_> {
                     }
                     // Another thread answers requests, so a response is no sign of progress.
                     continue;
+                }
+                FromWorker::Call(call) => {
+                    let reply = Box::pin(calls::answer(self.runner, call)).await;
+                    *lock(&self.reply) = Some(reply.map_err(Into::into));
+                    self.has_reply.notify_one();
                 }
                 FromWorker::Done(outcome) => return Ok(outcome.map_err(Into::into)),
             }

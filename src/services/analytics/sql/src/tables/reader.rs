@@ -438,7 +438,9 @@ impl<'a> RowWriter<'a> {
     /// Adds a row. Returns whether the batch is full and must be flushed.
     fn append(&mut self, partition: i32, record: &Record, score: Option<f32>) -> QueryResult<bool> {
         let TopicTable { topic, query, .. } = &self.spec.table;
-        if self.remaining == 0 || is_marker(record) {
+        let stored = self.spec.table.stored.as_ref();
+        let is_superseded = stored.is_some_and(|view| view.is_superseded(record));
+        if self.remaining == 0 || is_marker(record) || is_superseded {
             return Ok(false);
         }
 

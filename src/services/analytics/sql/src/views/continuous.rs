@@ -32,7 +32,7 @@ use tailwater_service::{lock, now_ms};
 use tailwater_source::{is_marker, marker_of};
 use tailwater_table::{AppendError, BatchBuilder, ChangeDecoder};
 
-use super::{FOREIGN_RECORD, ViewPlan, is_written_by};
+use super::{FOREIGN_RECORD, StoredTable, ViewPlan, is_written_by, version_of};
 use crate::catalog::TopicCatalog;
 use crate::corrections;
 use crate::dialect::WINDOW_LENGTH;
@@ -65,6 +65,8 @@ pub(super) fn watermark_policy(spec: &ViewSpec) -> WatermarkPolicy {
 /// A dataflow, and the decoders of its topics.
 pub(super) struct ContinuousQuery {
     pub(super) dataflow: Dataflow,
+    /// The optimized plan from which the dataflow was compiled.
+    pub(super) logical: LogicalPlan,
     pub(super) schema: SchemaRef,
     /// The decoder of each input of the dataflow.
     decoders: Vec<InputDecoder>,
@@ -82,8 +84,15 @@ pub(super) struct ContinuousQuery {
 
 struct InputDecoder {
     builder: BatchBuilder,
-    /// Whether a view writes the topic.
-    is_view: bool,
+    table: StoredTable,
+}
+
+/// The outcome of [`ContinuousQuery::process`].
+pub(super) enum Consumed {
+    Processed(Processed),
+    /// The first record needs other columns than its table has, for this reason. It has had no
+    /// effect.
+    Misfit(String),
 }
 
 /// Why decoding the records of a step has stopped.
@@ -96,6 +105,10 @@ enum Decoded {
     Marker,
     /// The first record is invalid, for this reason.
     Rejected(String),
+    /// The first record needs other columns, for this reason.
+    Misfit(String),
+    /// This many of the first records are from an earlier version of a view, and no longer count.
+    Superseded(usize),
 }
 
 /// Describes a scanned table to the dataflow. Returns `None` if a continuous query cannot read it.
@@ -164,14 +177,10 @@ fn check_expressions(plan: &LogicalPlan, stage: PlanStage) -> Result<()> {
 }
 
 impl ContinuousQuery {
-    /// Plans `sql` with the columns that `plan` has fixed, and compiles it to a dataflow.
-    pub(super) async fn compile(
-        sql: &str,
-        plan: &ViewPlan,
-        query: &Arc<QueryContext>,
-    ) -> QueryResult<Self> {
+    /// Plans a query with the columns that `plan` has for its tables, and compiles it to a dataflow.
+    pub(super) async fn compile(plan: &ViewPlan, query: &Arc<QueryContext>) -> QueryResult<Self> {
         let catalog = Arc::new(TopicCatalog::fixed(query, &plan.tables)?);
-        let planner = QueryPlanner::with_known_columns(&catalog, sql, &[]).await?;
+        let planner = QueryPlanner::with_known_columns(&catalog, &plan.spec.sql, &[]).await?;
         if !planner.is_select() {
             return Err(
                 ErrorKind::Unsupported.error("a continuous query must be a SELECT from topics")
@@ -205,31 +214,61 @@ impl ContinuousQuery {
             ));
         }
 
+        let references = Arc::clone(&lock(&catalog.references));
         let mut decoders = Vec::new();
         for (topic, columns) in &dataflow.inputs {
-            let mut builder = BatchBuilder::new(
-                &plan.tables[topic].columns()?,
-                Some(&Vec::from_iter(columns.iter().copied())),
-                topic,
-                query.registry.clone(),
-            );
-            builder.fix_columns();
-            decoders.push(InputDecoder {
-                builder,
-                is_view: plan.tables[topic].is_view,
-            });
+            let scanned = catalog.table(topic).await?;
+            let projection = Vec::from_iter(columns.iter().copied());
+            let registry = query.registry.clone();
+            let mut builder =
+                BatchBuilder::new(&scanned.columns, Some(&projection), topic, registry);
+
+            // As in a batch query, a new top-level field matters only if the query could see it.
+            // The records of a view announce new columns in a header instead.
+            let table = plan.tables[topic].clone();
+            if table.is_view || table.is_unstructured {
+                builder.fix_columns();
+            } else {
+                let types = table.types();
+                builder.skip_unknown_fields(!references.has_wildcard);
+                if references.has_wildcard {
+                    builder.check_fields(&types);
+                }
+                builder.watch_fields(&types, references.names_missing_from(&scanned));
+            }
+            decoders.push(InputDecoder { builder, table });
         }
 
         Ok(Self {
             dataflow,
             schema: Arc::clone(logical.schema().inner()),
+            logical,
             decoders,
             step_records: 1,
             changes: ChangeDecoder::new("", query.registry.clone(), false),
             applied_truncate: None,
-            references: Arc::clone(&lock(&catalog.references)),
+            references,
             omitted_value: None,
         })
+    }
+
+    /// Returns each input topic, with the columns that the query reads.
+    pub(super) fn input_columns(&self) -> impl Iterator<Item = (&str, &SchemaRef)> {
+        let inputs = self.dataflow.inputs.iter().zip(&self.decoders);
+        inputs.map(|((topic, _), decoder)| (topic.as_str(), decoder.builder.schema()))
+    }
+
+    /// Skips the top-level fields without a column from now on, because the table of `input` has no
+    /// room for more columns. Returns whether that is new.
+    pub(super) fn ignore_new_columns(&mut self, input: &InputPartition) -> bool {
+        !self
+            .builder(self.partition(input))
+            .skip_unknown_fields(true)
+    }
+
+    fn reads(&self, input: &InputPartition) -> bool {
+        self.input_columns()
+            .any(|(topic, _)| *topic == *input.topic)
     }
 
     /// Returns the dataflow's ID of a partition: the index of its topic among the inputs, and its
@@ -256,11 +295,19 @@ impl ContinuousQuery {
             partition: partition_number,
         } = input;
         let partition @ (input_index, _) = self.partition(input);
-        let InputDecoder { builder, is_view } = &mut self.decoders[input_index];
-        let is_table = !*is_view && self.dataflow.tables.contains(&**topic);
+        let InputDecoder { builder, table } = &mut self.decoders[input_index];
+        let is_table = !table.is_view && self.dataflow.tables.contains(&**topic);
+
+        let is_superseded =
+            |record: &&Record| version_of(record) <= table.version && table.is_superseded(record);
+        if table.is_view
+            && let count @ 1.. = records.iter().take_while(is_superseded).count()
+        {
+            return Ok(Decoded::Superseded(count));
+        }
 
         for record in records.iter().take(self.step_records) {
-            if !*is_view && is_marker(record) {
+            if !table.is_view && is_marker(record) {
                 if builder.is_empty() {
                     return Ok(Decoded::Marker);
                 }
@@ -282,8 +329,16 @@ impl ContinuousQuery {
                 }
             }
 
-            let appended = if *is_view && !is_written_by(topic, record) {
+            let appended = if !table.is_view {
+                builder.append(*partition_number, record)
+            } else if !is_written_by(topic, record) {
                 Err(AppendError::Rejected(FOREIGN_RECORD.to_owned()))
+            } else if version_of(record) > table.version {
+                Err(AppendError::Mismatch(format!(
+                    "view {topic} has new columns"
+                )))
+            } else if table.is_superseded(record) {
+                break;
             } else {
                 builder.append(*partition_number, record)
             };
@@ -294,11 +349,14 @@ impl ContinuousQuery {
                 // Process the valid records first. The next step then starts with the invalid
                 // record.
                 Err(_) if !builder.is_empty() => break,
-                Err(AppendError::Mismatch(reason)) => {
-                    return Ok(Decoded::Rejected(format!(
-                        "{reason}. The types were fixed at the start: to widen them, create the \
-                         view or query again"
-                    )));
+                // A later record replaces or deletes a row from before the view was rebuilt.
+                Err(_)
+                    if is_written_by(topic, record) && version_of(record) < table.first_version =>
+                {
+                    return Ok(Decoded::Superseded(1));
+                }
+                Err(reason @ (AppendError::Mismatch(_) | AppendError::UnknownField(_))) => {
+                    return Ok(Decoded::Misfit(reason.to_string()));
                 }
                 Err(reason) => return Ok(Decoded::Rejected(reason.to_string())),
             }
@@ -314,24 +372,35 @@ impl ContinuousQuery {
         input: &InputPartition,
         records: &[Record],
         emit: impl FnOnce(&mut StateStore, Changes) -> tailwater_dataflow::Result<()>,
-    ) -> QueryResult<Processed> {
+    ) -> QueryResult<Consumed> {
         if self.dataflow.has_work() {
             self.dataflow.work(store, emit)?;
-            return Ok(Processed::Records(0));
+            return Ok(Consumed::Processed(Processed::Records(0)));
         }
 
-        match self.decode(input, records)? {
-            Decoded::Rows => {}
-            Decoded::Marker => return self.apply_marker(store, input, &records[0], emit),
+        Ok(Consumed::Processed(match self.decode(input, records)? {
+            Decoded::Rows => self.apply_rows(store, input, records, emit)?,
+            Decoded::Marker => self.apply_marker(store, input, &records[0], emit)?,
             Decoded::Truncate(offset) => {
                 if self.remove_rows(store, input, offset, emit)? {
                     self.applied_truncate = Some((self.partition(input), offset));
                 }
-                return Ok(Processed::Records(0));
+                Processed::Records(0)
             }
-            Decoded::Rejected(reason) => return Ok(Processed::Rejected(reason)),
-        }
+            Decoded::Superseded(count) => Processed::Records(count),
+            Decoded::Rejected(reason) => Processed::Rejected(reason),
+            Decoded::Misfit(reason) => return Ok(Consumed::Misfit(reason)),
+        }))
+    }
 
+    /// Passes the rows that have been decoded from the first `records` to the dataflow.
+    fn apply_rows(
+        &mut self,
+        store: &mut StateStore,
+        input: &InputPartition,
+        records: &[Record],
+        emit: impl FnOnce(&mut StateStore, Changes) -> tailwater_dataflow::Result<()>,
+    ) -> QueryResult<Processed> {
         let partition = self.partition(input);
         let builder = self.builder(partition);
         let count = builder.len();
@@ -464,13 +533,16 @@ impl ContinuousQuery {
     /// Advances the clocks, which may give the dataflow work, and pauses the partitions whose event
     /// times are too far ahead of the others.
     pub(super) fn advance(&mut self, inputs: &mut Inputs, policy: WatermarkPolicy) {
-        let lagging = Vec::from_iter(inputs.lagging().map(|input| self.partition(input)));
+        // While a view is replaced, its job also reads the topics of the other query.
+        let lagging = inputs.lagging().filter(|input| self.reads(input));
+        let lagging = Vec::from_iter(lagging.map(|input| self.partition(input)));
         let ahead = self.dataflow.partitions_ahead(&lagging, policy);
-        inputs.pause(|input| ahead.contains(&self.partition(input)));
+        inputs.pause(|input| self.reads(input) && ahead.contains(&self.partition(input)));
 
         let now_us = now_us();
         let is_read = inputs
             .completion()
+            .filter(|(input, _)| self.reads(input))
             .map(|(input, is_read)| (self.partition(input), is_read));
         let progress = InputProgress {
             is_read: is_read.collect(),

@@ -19,7 +19,8 @@ use tailwater_service::lock;
 use tailwater_source::TopicSnapshot;
 
 use super::ViewPlan;
-use super::continuous::{ContinuousQuery, now_us, watermark_policy};
+use super::change::drift::keeps_state;
+use super::continuous::{Consumed, ContinuousQuery, now_us, watermark_policy};
 use crate::error::{ErrorKind, QueryResult};
 use crate::http::ResultWriter;
 use crate::query::{BATCH_ROWS, QueryContext};
@@ -71,11 +72,16 @@ pub(crate) async fn write_changes(
     request: &QueryRequest,
     query: &Arc<QueryContext>,
 ) -> QueryResult<()> {
-    let (plan, mut continuous) = Box::pin(ViewPlan::infer(&request.sql, query)).await?;
+    let spec = ViewSpec {
+        sql: request.sql.clone(),
+        ..ViewSpec::default()
+    };
+    let mut plan = Box::pin(ViewPlan::infer(spec, query)).await?;
+    let mut continuous = Box::pin(ContinuousQuery::compile(&plan, query)).await?;
     let mut inputs = Inputs::connect(&query.kafka).await?;
     inputs.set_tables(continuous.dataflow.roles.tables.clone());
     let mut store = StateStore::in_memory()?;
-    for name in &plan.inputs {
+    for (name, _) in &continuous.dataflow.inputs {
         let topic = TopicSnapshot::load(&mut query.connect().await?, name).await?;
         inputs.add(&topic, topic.start_offsets()).await?;
     }
@@ -104,7 +110,18 @@ pub(crate) async fn write_changes(
             next_offset,
         } in Box::pin(inputs.poll()).await?
         {
-            process_records(&mut continuous, &mut store, &input, &records, &mut writer)?;
+            let mut rest = &records[..];
+            while let Some(misfit) =
+                process_records(&mut continuous, &mut store, &input, rest, &mut writer)?
+            {
+                rest = &rest[misfit.index..];
+                if !Box::pin(widen(&mut plan, &mut continuous, &input, &rest[0], query)).await? {
+                    reject(query, &input, &rest[0], &misfit.reason)?;
+                    rest = &rest[1..];
+                }
+                let dataflow = &mut continuous.dataflow;
+                dataflow.start(&mut store, now_us(), |_, changes| writer.write(&changes))?;
+            }
             inputs.advance(&input, next_offset);
         }
 
@@ -146,16 +163,80 @@ fn finish_work(
     Ok(())
 }
 
-/// Processes the fetched records of one partition and sends their changes, until the row limit is
-/// reached.
+/// A record that needs other columns than its table has.
+struct Misfit {
+    /// The record's position among those that were to be processed.
+    index: usize,
+    reason: String,
+}
+
+/// Compiles the query again with types that hold a record. Returns false if there are none.
+///
+/// # Errors
+/// The new types would change the columns or the rows that have been sent.
+async fn widen(
+    plan: &mut ViewPlan,
+    continuous: &mut ContinuousQuery,
+    input: &InputPartition,
+    misfit: &Record,
+    query: &Arc<QueryContext>,
+) -> QueryResult<bool> {
+    let InputPartition { topic, partition } = input;
+    let changed = || {
+        ErrorKind::TopicChanged.error(format!(
+            "the record in topic {topic}, partition {partition}, offset {} needs other columns \
+             than the rows that were already sent. Run the query again: it will have those columns",
+            misfit.offset
+        ))
+    };
+
+    let table = &plan.tables[&**topic];
+    if table.is_view {
+        return Err(changed());
+    }
+    let Some(wider) = table.widened(query.registry.as_ref(), misfit)? else {
+        return Ok(continuous.ignore_new_columns(input));
+    };
+
+    plan.tables.insert(topic.to_string(), wider);
+    let compiled = Box::pin(ContinuousQuery::compile(plan, query)).await?;
+    if compiled.schema != continuous.schema || !keeps_state(continuous, &compiled)? {
+        return Err(changed());
+    }
+    *continuous = compiled;
+    Ok(true)
+}
+
+/// Fails for a record that cannot be processed, unless the query skips such records.
+fn reject(
+    query: &QueryContext,
+    input: &InputPartition,
+    record: &Record,
+    reason: &str,
+) -> QueryResult<()> {
+    if !query.skips_invalid {
+        let InputPartition { topic, partition } = input;
+        return Err(ErrorKind::InvalidRecord.error(format!(
+            "cannot process {topic}-{partition} at offset {}: {reason}. To skip such records, use \
+             --skip-invalid",
+            record.offset
+        )));
+    }
+    lock(&query.statistics).records_skipped += 1;
+    Ok(())
+}
+
+/// Processes the fetched records of one partition and sends their changes, until the row limit or a
+/// misfit is reached.
 fn process_records(
     continuous: &mut ContinuousQuery,
     store: &mut StateStore,
     input: &InputPartition,
     mut records: &[Record],
     writer: &mut ChangeWriter<'_>,
-) -> QueryResult<()> {
+) -> QueryResult<Option<Misfit>> {
     let query = writer.query;
+    let total = records.len();
     while writer.rows_left > 0
         && let Some(first) = records.first()
     {
@@ -165,6 +246,14 @@ fn process_records(
             emitted = Some(changes);
             Ok(())
         })?;
+        let processed = match processed {
+            Consumed::Processed(processed) => processed,
+            Consumed::Misfit(reason) => {
+                continuous.dataflow.save(store)?;
+                let index = total - records.len();
+                return Ok(Some(Misfit { index, reason }));
+            }
+        };
         let reason = match processed {
             Processed::Records(count) => {
                 if let Some(reason) = continuous.omitted_value.take() {
@@ -181,17 +270,8 @@ fn process_records(
             Processed::Late => "it is more than an hour late".to_owned(),
         };
 
-        // The first record cannot be processed.
-        if !query.skips_invalid {
-            let InputPartition { topic, partition } = input;
-            return Err(ErrorKind::InvalidRecord.error(format!(
-                "cannot process {topic}-{partition} at offset {}: {reason}. To skip such records, \
-                 use --skip-invalid",
-                first.offset
-            )));
-        }
-        lock(&query.statistics).records_skipped += 1;
+        reject(query, input, first, &reason)?;
         records = &records[1..];
     }
-    Ok(())
+    Ok(None)
 }

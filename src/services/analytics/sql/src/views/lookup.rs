@@ -12,7 +12,7 @@ use datafusion::arrow::compute::kernels::cast_utils::string_to_datetime;
 use datafusion::arrow::datatypes::{DataType, Field, Schema, SchemaRef};
 use serde_json::value::RawValue;
 use tailwater_analytics_api::LookupRequest;
-use tailwater_dataflow::{RowCodec, StateReader};
+use tailwater_dataflow::{Namespace, RowCodec, StateReader};
 use tailwater_service::now_ms;
 
 use super::StoredTable;
@@ -29,6 +29,7 @@ pub(super) struct Lookup {
     /// `None` if the view has no key.
     key: Option<KeyColumns>,
     state: StateReader,
+    namespace: Namespace,
 }
 
 /// The key columns of a view, and the codec that turns their values into a key of the store.
@@ -104,7 +105,11 @@ fn time_ms(row: &[u8], column: &str) -> Option<i64> {
 }
 
 impl Lookup {
-    pub(super) fn new(table: &StoredTable, state: StateReader) -> QueryResult<Self> {
+    pub(super) fn new(
+        table: &StoredTable,
+        state: StateReader,
+        namespace: Namespace,
+    ) -> QueryResult<Self> {
         let columns = Arc::clone(table.columns()?.arrow());
         let mut key = None;
         if let Some(indexes) = &table.key {
@@ -116,6 +121,7 @@ impl Lookup {
             columns,
             key,
             state,
+            namespace,
         })
     }
 
@@ -181,10 +187,10 @@ impl Lookup {
 
         // Read all rows from one snapshot. A row that is missing or too old is null.
         let encoded = codec.encode(&arrays)?;
-        let read = self.state.snapshot()?;
+        let snapshot = self.state.snapshot();
         let mut rows = String::new();
         for index in 0..keys.len() {
-            let stored = read(&[&[ROW], encoded.get(index)].concat())?;
+            let stored = snapshot.get(self.namespace, &[&[ROW], encoded.get(index)].concat())?;
             let row = stored
                 .as_deref()
                 .map(|stored| StoredRow::parse(stored).value)

@@ -1,11 +1,11 @@
-//! The column types that are fixed when a materialized view is created.
+//! The plan of a materialized view: its query, and the columns of its tables and of its result.
 //!
 //! A one-off query infers its tables' columns from the records each time it runs. A view cannot do
-//! that, because its stored state depends on the types. So [`write_plan`] infers them once, and the
-//! resulting [`ViewPlan`] is stored with the view's job. Each start of the view compiles its SQL
-//! again with these columns.
+//! that, because the records that have shaped its state may be gone. So [`write_plan`] infers them
+//! once, and the resulting [`ViewPlan`] is stored. Each start of the view compiles its SQL again
+//! with these columns, which [widen](StoredTable::widened) when a record needs that.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -13,19 +13,26 @@ use datafusion::arrow::datatypes::{DataType, Field, Schema, TimeUnit};
 use datafusion::arrow::ipc::convert::{IpcSchemaEncoder, fb_to_schema};
 use datafusion::arrow::ipc::root_as_schema;
 use serde::{Deserialize, Serialize};
+use tailwater_analytics_api::{ViewFormat, ViewSpec};
+use tailwater_client::Record;
 use tailwater_dataflow::TopicRoles;
-use tailwater_schema::ValueType;
-use tailwater_table::TableSchema;
+use tailwater_schema::{RegistryClient, ValueType};
+use tailwater_table::{TableSchema, TopicTypes};
 
+use super::change::drift::reads_values;
 use super::continuous::ContinuousQuery;
+use super::{avro, version_of};
 use crate::catalog::TopicCatalog;
 use crate::error::{ErrorKind, QueryResult};
 use crate::formats::{describe_columns, type_name};
 use crate::query::QueryContext;
 use crate::tables::TopicTable;
 
+/// The size limit of a plan, which must fit into a record of the jobs topic.
+const PLAN_BYTES_MAX: usize = 512 << 10;
+
 /// The columns of a topic or a view.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoredTable {
     /// Arrow's IPC schema, in Base64.
     schema: String,
@@ -50,6 +57,17 @@ pub(crate) struct StoredTable {
     pub(super) has_value_schema: bool,
     /// Whether the decimals of change events are decoded, instead of being left in Base64.
     decodes_decimals: bool,
+    /// The types that a topic's schemas declare, and those that its JSON values have shown.
+    declared: ValueType,
+    inferred: ValueType,
+    /// Whether most of a topic's values are not JSON objects, so that their fields are no columns.
+    pub(super) is_unstructured: bool,
+    /// A number that grows whenever a view's columns change. The view's records have it too.
+    pub(crate) version: u32,
+    /// The version with which a view has last computed all its rows.
+    pub(super) first_version: u32,
+    /// Whether a view's topic may have a mixture of rows from before and after that.
+    pub(crate) is_switching: bool,
 }
 
 fn encode(schema: &Schema) -> String {
@@ -58,13 +76,89 @@ fn encode(schema: &Schema) -> String {
 
 impl StoredTable {
     fn of(table: &TopicTable) -> Self {
+        let has_objects = table.types.inferred != ValueType::Null;
+        let is_unstructured = has_objects && table.columns.value_column_count() == 0;
         table.stored.as_deref().cloned().unwrap_or_else(|| Self {
             schema: encode(table.columns.arrow()),
             has_key_schema: table.columns.decodes_keys,
             decodes_decimals: table.columns.decodes_decimals,
             has_value_schema: table.types.declared != ValueType::Null,
+            declared: table.types.declared.clone(),
+            inferred: table.types.inferred.clone(),
+            is_unstructured,
             ..Self::default()
         })
+    }
+
+    /// Returns the types from which a topic's columns follow.
+    pub(super) fn types(&self) -> TopicTypes {
+        let mut types = TopicTypes::default();
+        types.merge(self.declared.clone(), self.inferred.clone());
+        types
+    }
+
+    /// Returns a topic's table with columns that also hold `record`, as a batch query would choose
+    /// them, or `None` if they are the same.
+    pub(super) fn widened(
+        &self,
+        registry: Option<&RegistryClient>,
+        record: &Record,
+    ) -> QueryResult<Option<Self>> {
+        let mut types = self.types();
+        types.observe(registry, std::slice::from_ref(record))?;
+
+        let schema = encode(TableSchema::for_query(&types).arrow());
+        Ok((schema != self.schema).then(|| Self {
+            schema,
+            has_value_schema: types.declared != ValueType::Null,
+            declared: types.declared,
+            inferred: types.inferred,
+            ..self.clone()
+        }))
+    }
+
+    /// Returns whether these columns can read the rows that a view has written with `old`.
+    pub(super) fn reads_rows_of(&self, old: &Self) -> QueryResult<bool> {
+        let row_type = |table: &Self| {
+            let fields = table.columns()?.arrow().fields().clone();
+            QueryResult::Ok(DataType::Struct(fields))
+        };
+        let is_null_text = true;
+        Ok(reads_values(
+            &row_type(old)?,
+            &row_type(self)?,
+            is_null_text,
+        ))
+    }
+
+    /// Returns whether the records that a query has read from the table `old` still count, as far as
+    /// the table can tell.
+    pub(super) fn continues(&self, old: &Self) -> QueryResult<bool> {
+        if self.first_version == old.first_version {
+            return Ok(true);
+        }
+
+        // A rebuilt view corrects its rows, unless they are only appended. Its text may be real.
+        let columns = self.columns()?;
+        let is_retyped = |old: &Field| {
+            let new = columns.arrow().field_with_name(old.name());
+            new.is_ok_and(|new| !reads_values(old.data_type(), new.data_type(), false))
+        };
+        let old_columns = old.columns()?;
+        let has_retyped = old_columns
+            .arrow()
+            .fields()
+            .iter()
+            .any(|old| is_retyped(old));
+        Ok(!self.is_append_only && !old.is_append_only && !has_retyped)
+    }
+
+    /// Returns whether a record of a view's topic is no row, and deletes none. That happens when an
+    /// append-only view is rebuilt, and writes all its rows again.
+    pub(crate) fn is_superseded(&self, record: &Record) -> bool {
+        self.is_append_only
+            && self.first_version > 0
+            && (record.value.is_none() || version_of(record) < self.first_version)
     }
 
     /// Describes a query's result, with the types that can be read back from JSON.
@@ -153,23 +247,25 @@ impl StoredTable {
 /// The context in which a view's query is planned at each start.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ViewPlan {
+    /// The query and its options.
+    pub(super) spec: ViewSpec,
     /// The value of `current_user`.
     pub(super) user: String,
     pub(super) tables: BTreeMap<String, StoredTable>,
     /// The tables that the optimized query reads.
     pub(super) inputs: Vec<String>,
     /// The roles of `inputs`.
-    #[serde(default)]
     pub(super) roles: TopicRoles,
+    /// The inputs whose tombstones delete rows.
+    pub(super) latest_topics: BTreeSet<String>,
     pub(super) result: StoredTable,
 }
 
 impl ViewPlan {
-    /// Infers the columns of a query's tables, and compiles it. The plan has no `result` yet.
-    pub(super) async fn infer(
-        sql: &str,
-        query: &Arc<QueryContext>,
-    ) -> QueryResult<(Self, ContinuousQuery)> {
+    /// Infers the columns of a query's tables. The plan has no `inputs` and no `result` yet.
+    pub(super) async fn infer(spec: ViewSpec, query: &Arc<QueryContext>) -> QueryResult<Self> {
+        let sql = &spec.sql;
+
         // Plan it as a one-off query, which loads its tables into the catalog.
         let catalog = Arc::new(TopicCatalog::new(Arc::clone(query)));
         let planned = catalog
@@ -181,7 +277,7 @@ impl ViewPlan {
             })
             .await;
 
-        // The types cannot change later, so read more records than the usual sample now.
+        // Widening a type later can take a rebuild, so read more than the usual sample now.
         let tables = catalog.examine_all().await?;
         if let Err(mut error) = planned {
             if error.kind == ErrorKind::UnknownColumn
@@ -198,38 +294,67 @@ impl ViewPlan {
             return Err(error);
         }
 
-        let mut plan = Self {
+        let stored = |table: &TopicTable| (table.topic.name.to_string(), StoredTable::of(table));
+        Ok(Self {
+            spec,
             user: query.user.clone(),
-            tables: tables
-                .iter()
-                .map(|table| (table.topic.name.to_string(), StoredTable::of(table)))
-                .collect(),
+            tables: tables.iter().map(stored).collect(),
             ..Self::default()
+        })
+    }
+
+    /// Compiles the plan of a view, and derives what it says about its inputs and its result.
+    pub(super) async fn compile(
+        &mut self,
+        query: &Arc<QueryContext>,
+    ) -> QueryResult<ContinuousQuery> {
+        let compiled = Box::pin(ContinuousQuery::compile(self, query)).await?;
+        let dataflow = &compiled.dataflow;
+        self.inputs = dataflow
+            .inputs
+            .iter()
+            .map(|(topic, _)| topic.clone())
+            .collect();
+        self.latest_topics.clone_from(&dataflow.tables);
+        self.roles = dataflow.roles.clone();
+        self.result = StoredTable {
+            has_value_schema: self.spec.format == ViewFormat::Avro,
+            version: self.result.version,
+            first_version: self.result.first_version,
+            is_switching: self.result.is_switching,
+            ..StoredTable::of_result(&compiled)?
         };
-        let compiled = Box::pin(ContinuousQuery::compile(sql, &plan, query)).await?;
-        plan.inputs.extend(
-            compiled
-                .dataflow
-                .inputs
-                .iter()
-                .map(|(topic, _)| topic.clone()),
-        );
-        plan.roles = compiled.dataflow.roles.clone();
-        Ok((plan, compiled))
+
+        if self.spec.format == ViewFormat::Avro {
+            if query.registry.is_none() {
+                return Err(ErrorKind::Unsupported
+                    .error("Avro needs a schema registry, and the service has none"));
+            }
+            avro::schema_of(self.result.columns()?.arrow().fields())?;
+        }
+        if self.to_json().len() > PLAN_BYTES_MAX {
+            return Err(ErrorKind::TooComplex.error("the view's topics have too many columns"));
+        }
+        Ok(compiled)
+    }
+
+    pub(super) fn to_json(&self) -> String {
+        serde_json::to_string(self).expect("a plan is plain data")
     }
 
     pub(super) fn parse(json: &str) -> QueryResult<Self> {
         serde_json::from_str(json).map_err(|error| {
-            ErrorKind::Internal.error(format!("cannot read the view's plan: {error}"))
+            ErrorKind::Internal.error(format!(
+                "cannot read the view's plan, which another build has written ({error}); delete \
+                 the view and create it again"
+            ))
         })
     }
 }
 
-/// Outputs the plan of a new view, in a worker.
-pub(crate) async fn write_plan(sql: &str, query: &Arc<QueryContext>) -> QueryResult<()> {
-    let (plan, compiled) = Box::pin(ViewPlan::infer(sql, query)).await?;
-    query.service.output(ViewPlan {
-        result: StoredTable::of_result(&compiled)?,
-        ..plan
-    })
+/// Outputs the plan of a view's new query, in a worker.
+pub(crate) async fn write_plan(spec: ViewSpec, query: &Arc<QueryContext>) -> QueryResult<()> {
+    let mut plan = Box::pin(ViewPlan::infer(spec, query)).await?;
+    Box::pin(plan.compile(query)).await?;
+    query.service.output(plan)
 }

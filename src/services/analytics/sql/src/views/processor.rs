@@ -1,216 +1,196 @@
 //! A running materialized view, as the processor of a background job.
 //!
-//! The job framework feeds input records to the [`View`]. The view passes them to its *dataflow*,
-//! the operators that compute the changes of the result and keep their state in a key-value
-//! *store*. The framework then commits the output, the state changes and the input offsets in one
-//! Kafka transaction.
+//! The job framework feeds input records to the [`View`]. The view passes them to the *dataflow* of
+//! its current version: the operators that compute the changes of the result, and keep their state
+//! in a key-value *store*. The framework then commits the output, the state changes and the input
+//! offsets in one Kafka transaction. The state changes go to the job's compacted *state topic*, of
+//! which the store is only a cache.
 //!
-//! The state changes go to the job's compacted *state topic*. The store, a local file, is only a
-//! cache of that topic. It is committed after each transaction, so it is never ahead of the topic,
-//! and a restart replays only the state records that it lacks.
+//! While the view [changes](super::change), it alternates between its input and steps of that
+//! change. Each step has a commit before and after it.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
-use ring::digest::{SHA256, digest};
-use tailwater_analytics_api::JobStatus;
+use tailwater_analytics_api::{ErrorPolicy, JobStatus};
 use tailwater_client::Record;
-use tailwater_dataflow::{DataflowError, StateStore, WatermarkPolicy, failed_rows};
 use tailwater_jobs::{
-    ClientSettings, InputPartition, Inputs, JobError, Outputs, Processed, Processor,
-    ProcessorContext, RequestHandler,
+    InputPartition, Inputs, JobError, Outputs, Processed, Processor, ProcessorContext,
+    RequestHandler,
 };
-use tailwater_service::now_ms;
-use tokio::runtime::Handle;
-use tokio::task::block_in_place;
+use tailwater_service::{lock, now_ms};
 
-use super::continuous::{ContinuousQuery, now_us, watermark_policy};
+use super::ViewPlan;
+use super::cache::Cache;
+use super::change::ledger::Positions;
+use super::change::versions::{Versions, Widening, refusal};
+use super::continuous::Consumed;
 use super::lookup::Lookup;
-use super::rows::RowWriter;
-use super::{StoredTable, ViewPlan, settings};
-use crate::error::QueryError;
-use crate::query::QueryContext;
-use crate::worker::ServiceChannel;
+use super::version::{Environment, failed};
 
-/// The memory limit for planning the query.
-const PLANNING_BYTES: usize = 64 << 20;
-/// The store's key for a hash of the dataflow's operators. It detects state that a different plan
-/// has written.
-const LAYOUT_KEY: &[u8] = b"layout";
-/// The store's key for the offset of the last cached record and the time when it was cached. This
-/// entry is not written to the state topic.
-const POSITION_KEY: &[u8] = b"position";
-/// A cache that was last written longer ago is rebuilt. In the meantime, compaction of the state
-/// topic may have removed tombstones that the cache has not seen.
-const CACHE_AGE_MAX_MS: u64 = 12 * 3600 * 1000;
+/// Where a view is between two commits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// Nothing has happened since the last commit, so a change may take a step.
+    Committed,
+    /// The current version has run since the last commit.
+    Running,
+    /// Nothing more may happen before the next commit.
+    AwaitingCommit,
+}
+
+/// A view whose state has been restored.
+struct Started {
+    versions: Versions,
+    /// The lookup in the current version. The thread that serves lookups locks it for each request.
+    lookup: Arc<Mutex<Lookup>>,
+}
 
 struct View {
-    query: ContinuousQuery,
-    result: StoredTable,
-    rows: RowWriter,
-    policy: WatermarkPolicy,
-    store: StateStore,
-    file: PathBuf,
-    file_bytes_max: u64,
-    /// The offset in the state topic of the last record that the store has.
-    cached_offset: i64,
-}
-
-fn failed(error: DataflowError) -> JobError {
-    QueryError::from(error).into()
-}
-
-/// The state that a view has kept on the local disk.
-struct Cache {
-    store: StateStore,
-    /// The offset of the last record in `store`.
-    offset: i64,
-}
-
-/// Opens the cache, and replaces it with an empty cache if it is corrupt or old.
-fn open_cache(file: &Path) -> Result<Cache, DataflowError> {
-    if let Ok(store) = StateStore::open(file)
-        && let Ok(Some((offset, cached_ms))) = store.load(POSITION_KEY)
-        && now_ms().abs_diff(cached_ms) < CACHE_AGE_MAX_MS
-    {
-        return Ok(Cache { store, offset });
-    }
-
-    let emptied = if file.exists() {
-        fs::remove_file(file)
-    } else {
-        fs::create_dir_all(file.parent().unwrap_or(file))
-    };
-    emptied.map_err(|error| DataflowError::Storage(error.to_string()))?;
-    Ok(Cache {
-        store: StateStore::open(file)?,
-        offset: 0,
-    })
+    environment: Environment,
+    /// The plan that the service knew when the worker started.
+    published: ViewPlan,
+    cache: Cache,
+    started: Option<Started>,
+    phase: Phase,
+    /// Whether a change has taken a step since the input last had a turn.
+    has_changed_last: bool,
+    /// The input offsets of the last commit.
+    positions: Positions,
 }
 
 /// Creates the processor of a view's worker.
 ///
 /// # Errors
-/// The query cannot be planned, or the state file cannot be used.
+/// The plan is from another build, or the state's directory cannot be used.
 pub fn open_view(context: &ProcessorContext) -> Result<Box<dyn Processor>, JobError> {
     let setup = &context.setup;
-    let service = Arc::new(ServiceChannel::new(Arc::clone(&context.channel)));
-    let spec = settings(&setup.spec);
-    let plan = ViewPlan::parse(&setup.plan)?;
-
-    let session = Arc::new(QueryContext::new(
-        plan.user.clone(),
-        ClientSettings {
-            kafka: context.kafka.clone(),
-            registry: context.registry.clone(),
-        },
-        service,
-        PLANNING_BYTES,
-    ));
-    let query = block_in_place(|| {
-        Handle::current().block_on(ContinuousQuery::compile(&spec.sql, &plan, &session))
-    })?;
-
-    let Cache {
-        store,
-        offset: cached_offset,
-    } = open_cache(&setup.state_file).map_err(failed)?;
-    let rows = RowWriter::new(&setup.spec.name, &plan.result)?;
+    let published = ViewPlan::parse(&setup.published_plan)?;
     Ok(Box::new(View {
-        query,
-        result: plan.result,
-        rows,
-        policy: watermark_policy(spec),
-        store,
-        file: setup.state_file.clone(),
-        file_bytes_max: setup.limits.state_bytes,
-        cached_offset,
+        environment: Environment::new(context, &published.user),
+        published,
+        cache: Cache::open(&setup.state_file).map_err(failed)?,
+        started: None,
+        phase: Phase::Running,
+        has_changed_last: false,
+        positions: Positions::new(),
     }))
 }
 
+fn versions(started: &mut Option<Started>) -> &mut Versions {
+    &mut started.as_mut().expect("the view has started").versions
+}
+
 impl View {
-    fn file_bytes(&self) -> u64 {
-        fs::metadata(&self.file).map_or(0, |metadata| metadata.len())
+    fn versions(&self) -> Option<&Versions> {
+        self.started.as_ref().map(|started| &started.versions)
     }
 
-    /// Commits the store with its position, and fails if the file has outgrown its limit.
-    fn commit_cache(&mut self) -> Result<(), JobError> {
-        self.store
-            .save(POSITION_KEY.into(), Some((self.cached_offset, now_ms())))
-            .and_then(|()| self.store.commit())
-            .map_err(failed)?;
-        if self.file_bytes() <= self.file_bytes_max {
-            Ok(())
-        } else {
-            Err(JobError::Fatal(format!(
-                "the view's state exceeds {} MiB; raise --analytics-view-state and resume it",
-                self.file_bytes_max >> 20
-            )))
+    /// Returns whether a change needs a step, or the commit before one.
+    fn is_turn_of_change(&self) -> bool {
+        let has_had_input = self.phase == Phase::Committed && !self.has_changed_last;
+        self.versions().is_some_and(|versions| {
+            versions.is_at_standstill() || has_had_input && versions.is_changing()
+        })
+    }
+
+    /// Handles a record that the current version's types cannot hold, for `reason`.
+    fn widen(
+        &mut self,
+        input: &InputPartition,
+        misfit: &Record,
+        reason: String,
+    ) -> Result<Processed, JobError> {
+        let versions = versions(&mut self.started);
+        let topic = &input.topic;
+        let is_view = versions.current.definition.plan.tables[&**topic].is_view;
+
+        Ok(match versions.widen(&self.environment, topic, misfit)? {
+            Widening::Due => Processed::Records(0),
+            Widening::Useless if versions.current.query.ignore_new_columns(input) => {
+                Processed::Records(0)
+            }
+            Widening::Useless => Processed::Rejected(reason),
+            // All further records of that view would be rejected too.
+            Widening::Refused(obstacle) if is_view => {
+                return Err(JobError::Fatal(format!(
+                    "cannot follow the new columns of view {topic}: {obstacle}"
+                )));
+            }
+            Widening::Refused(obstacle) => Processed::Rejected(refusal(&reason, &obstacle)),
+        })
+    }
+
+    /// Returns an error of the current version, unless a successor may take over from it. A user
+    /// can thus repair a failed view by replacing its query.
+    fn fail(&mut self, error: JobError) -> Result<(), JobError> {
+        let is_permanent = matches!(error, JobError::Invalid(_) | JobError::Fatal(_));
+        if is_permanent && versions(&mut self.started).wait_for_successor() {
+            return Ok(());
         }
+        Err(error)
+    }
+
+    fn update_status(&mut self, status: &mut JobStatus) -> Result<(), JobError> {
+        let versions = versions(&mut self.started);
+        let store = &mut self.cache.store;
+        status.rebuild = versions.status();
+        status.state_bytes = Some(store.size_bytes());
+
+        let failed_rows = versions.current.failed_rows(store)?;
+        status.failed_rows = failed_rows.as_ref().map_or(0, |(count, _)| *count);
+        status.error = failed_rows.map(|(_, reason)| reason);
+
+        let query = &mut versions.current.query;
+        status.idle_partitions = query.dataflow.idle_partitions();
+        status.watermark_ms = status.watermark_ms.max(query.dataflow.watermark_ms());
+        status.warning = versions
+            .warning
+            .take()
+            .or(query.omitted_value.take())
+            .or(status.warning.take())
+            .or(query.dataflow.warning.take().map(str::to_owned));
+        Ok(())
     }
 }
 
 impl Processor for View {
     fn restore_offset(&self) -> i64 {
-        self.cached_offset
+        self.cache.offset
     }
 
     fn needs_tombstones(&self, topic: &str) -> bool {
-        self.query.dataflow.tables.contains(topic)
+        let current = self
+            .versions()
+            .map(|versions| &versions.current.definition.plan);
+        current
+            .unwrap_or(&self.published)
+            .latest_topics
+            .contains(topic)
     }
 
     fn tables(&self) -> BTreeSet<String> {
-        self.query.dataflow.roles.tables.clone()
+        self.published.roles.tables.clone()
     }
 
     fn restore(&mut self, record: &Record) -> Result<(), JobError> {
-        self.cached_offset = record.offset;
-        self.store
-            .put(
-                record.key.as_deref().unwrap_or_default().into(),
-                record.value.as_deref().map(Into::into),
-            )
-            .map_err(failed)?;
-        if self.store.is_full() {
-            self.commit_cache()
-        } else {
-            Ok(())
-        }
+        self.cache.restore(record).map_err(failed)
     }
 
-    fn start(&mut self, outputs: &mut Outputs) -> Result<Option<RequestHandler>, JobError> {
+    fn start(&mut self, _: &mut Outputs) -> Result<Option<RequestHandler>, JobError> {
         // Save the last of the restored records.
-        self.commit_cache()?;
+        self.cache.commit().map_err(failed)?;
 
-        // State is usable only with the operators that have written it.
-        let layout = digest(&SHA256, self.query.dataflow.layout().as_bytes());
-        match self.store.get(LAYOUT_KEY).map_err(failed)? {
-            None => {
-                let layout = Some(layout.as_ref().into());
-                self.store.put(LAYOUT_KEY.into(), layout).map_err(failed)?;
-            }
-            Some(stored) if stored == layout.as_ref() => {}
-            Some(_) => {
-                let reason = "this version plans the query differently, and cannot use the view's \
-                              state; delete the view and create it again";
-                return Err(JobError::Fatal(reason.to_owned()));
-            }
-        }
-
-        // A step without input emits the rows that the result has before any record arrives, such
-        // as a count of 0.
-        self.query
-            .dataflow
-            .start(&mut self.store, now_us(), |store, changes| {
-                self.rows.write(store, changes, outputs)
-            })
-            .map_err(failed)?;
-
-        // Return the handler for lookups by key.
-        let lookup = Lookup::new(&self.result, self.store.reader())?;
-        Ok(Some(Box::new(move |request| Ok(lookup.respond(request)?))))
+        let store = &mut self.cache.store;
+        let versions = Versions::open(&self.environment, &self.published, store)?;
+        let lookup = Arc::new(Mutex::new(versions.current.lookup(store.reader())?));
+        self.started = Some(Started {
+            versions,
+            lookup: Arc::clone(&lookup),
+        });
+        Ok(Some(Box::new(move |request| {
+            Ok(lock(&lookup).respond(request)?)
+        })))
     }
 
     fn process(
@@ -219,28 +199,79 @@ impl Processor for View {
         records: &[Record],
         outputs: &mut Outputs,
     ) -> Result<Processed, JobError> {
-        Ok(self
-            .query
-            .process(&mut self.store, input, records, |store, changes| {
-                self.rows.write(store, changes, outputs)
-            })?)
+        self.phase = Phase::Running;
+        let current = &mut versions(&mut self.started).current;
+
+        // The job also reads the topics that only another version needs.
+        let topics = &current.definition.plan.inputs;
+        if !topics.iter().any(|topic| *topic == *input.topic) {
+            return Ok(Processed::Records(records.len()));
+        }
+
+        current.adopt_limits(outputs);
+        let outcome = match current.process(&mut self.cache.store, input, records) {
+            Ok(Consumed::Processed(processed)) => Ok(processed),
+            Ok(Consumed::Misfit(reason)) => self.widen(input, &records[0], reason),
+            Err(error) => Err(error),
+        };
+
+        let stops = self.environment.context.setup.spec.on_error == ErrorPolicy::Stop;
+        match outcome {
+            Ok(Processed::Rejected(_))
+                if stops && versions(&mut self.started).wait_for_successor() => {}
+            Ok(processed) => return Ok(processed),
+            Err(error) => self.fail(error)?,
+        }
+        Ok(Processed::Records(0))
     }
 
     fn has_unfinished_work(&self) -> bool {
-        self.query.dataflow.has_work()
+        self.is_turn_of_change()
+            || self
+                .versions()
+                .is_some_and(|versions| versions.current.has_work())
     }
 
     fn resume(&mut self, outputs: &mut Outputs) -> Result<(), JobError> {
-        self.query
-            .dataflow
-            .work(&mut self.store, |store, changes| {
-                self.rows.write(store, changes, outputs)
-            })
-            .map_err(failed)
+        let is_turn_of_change = self.is_turn_of_change();
+        let versions = versions(&mut self.started);
+        let store = &mut self.cache.store;
+        if !is_turn_of_change {
+            self.phase = Phase::Running;
+            versions.current.adopt_limits(outputs);
+            return versions
+                .current
+                .work(store)
+                .or_else(|error| self.fail(error));
+        }
+
+        if self.phase == Phase::Committed {
+            versions.step(&self.environment, store, &self.positions, outputs)?;
+            self.has_changed_last = true;
+        }
+        self.phase = Phase::AwaitingCommit;
+        Ok(())
+    }
+
+    fn finished_offsets(&self) -> Option<Positions> {
+        self.versions()?.finished_offsets(&self.positions)
+    }
+
+    fn next_timer_ms(&self) -> Option<i64> {
+        let versions = self.versions()?;
+        if versions.is_changing() {
+            return Some(now_ms().cast_signed());
+        }
+        let time_us = versions.current.query.dataflow.next_timer_us()?;
+        Some(time_us / 1000 + 1)
     }
 
     fn is_full(&self) -> bool {
-        self.store.is_full() || self.rows.is_full()
+        self.phase == Phase::AwaitingCommit
+            || self.cache.store.is_full()
+            || self
+                .versions()
+                .is_some_and(|versions| versions.current.is_full())
     }
 
     fn flush(
@@ -249,41 +280,51 @@ impl Processor for View {
         outputs: &mut Outputs,
         status: &mut JobStatus,
     ) -> Result<(), JobError> {
-        self.query.advance(inputs, self.policy);
-        self.query.dataflow.save(&mut self.store).map_err(failed)?;
+        // A commit that no step of a change has asked for ends a turn of the input.
+        self.has_changed_last &= self.phase == Phase::AwaitingCommit;
+        self.phase = Phase::Committed;
+        self.positions = inputs.positions();
 
-        // Update the job's status. A *failed row* is a row of the result that cannot be computed,
-        // for example because it divides by zero.
-        status.idle_partitions = self.query.dataflow.idle_partitions();
-        status.watermark_ms = status.watermark_ms.max(self.query.dataflow.watermark_ms());
-        status.state_bytes = Some(self.file_bytes());
-        status.warning = self
-            .query
-            .omitted_value
-            .take()
-            .or(status.warning.take())
-            .or(self.query.dataflow.warning.take().map(str::to_owned));
-        match failed_rows(&self.store).map_err(failed)? {
-            Some((count, reason)) => {
-                status.failed_rows = count;
-                status.error = Some(reason);
-            }
-            None => {
-                status.failed_rows = 0;
-                status.error = None;
-            }
+        let versions = versions(&mut self.started);
+        let bytes_max = self.environment.context.setup.limits.state_bytes;
+        if !versions.is_changing() && self.cache.exceeds(bytes_max).map_err(failed)? {
+            return Err(JobError::Fatal(format!(
+                "the view's state exceeds {} MiB; raise --analytics-view-state and resume it",
+                bytes_max >> 20
+            )));
+        }
+
+        if !versions.is_at_standstill() {
+            inputs.set_tables(versions.current.definition.plan.roles.tables.clone());
+            versions.current.advance(inputs);
         }
 
         // Add the changed rows and the changed state to the transaction.
-        self.rows.flush(&self.store, outputs).map_err(failed)?;
-        for (key, value) in self.store.pending() {
+        let store = &mut self.cache.store;
+        let records = versions.current.flush(store)?;
+        let mut write = versions.current.writer(outputs);
+        for record in records {
+            write(record);
+        }
+        drop(write);
+
+        versions.flush_successor(&self.environment, store)?;
+        for (key, value) in store.changes() {
             outputs.push_state(key.into(), value.map(Into::into));
         }
-        Ok(())
+        self.update_status(status)
     }
 
     fn committed(&mut self, offset: i64) -> Result<(), JobError> {
-        self.cached_offset = offset;
-        self.commit_cache()
+        self.cache.offset = offset;
+        self.cache.commit().map_err(failed)?;
+
+        // Lookups move to another version as soon as its rows are committed.
+        if let Some(Started { versions, lookup }) = &self.started
+            && versions.is_at_standstill()
+        {
+            *lock(lookup) = versions.current.lookup(self.cache.store.reader())?;
+        }
+        Ok(())
     }
 }

@@ -22,11 +22,11 @@ use bytes::Bytes;
 use datafusion::arrow::array::{ArrayRef, AsArray as _, RecordBatch, StringArray, StructArray};
 use datafusion::arrow::datatypes::SchemaRef;
 use ring::digest::{SHA256, digest};
-use tailwater_client::{Header, Record};
+use tailwater_client::Record;
 use tailwater_dataflow::{Changes, DataflowError, Result, RowCodec, StateStore};
 use tailwater_jobs::Outputs;
 
-use super::{StoredTable, VIEW_HEADER};
+use super::StoredTable;
 use crate::error::QueryResult;
 use crate::formats::to_json_text;
 
@@ -47,8 +47,9 @@ const LONGEST_KEY: [u8; 64] = [0; 64];
 /// The writer that turns a dataflow's changes into the records of a view's topic.
 pub(super) struct RowWriter {
     topic: String,
-    header: Header,
     schema: SchemaRef,
+    /// The codec of whole rows, whose bytes stay the same when their types widen.
+    codec: RowCodec,
     key: Option<ViewKey>,
     is_append_only: bool,
     /// The rows whose counts have changed since the last commit.
@@ -101,6 +102,14 @@ fn add_to_counter(store: &mut StateStore, key: Vec<u8>, amount: i64) -> Result<i
     Ok(old)
 }
 
+fn record(key: impl Into<Bytes>, value: Option<Bytes>) -> Record {
+    Record {
+        key: Some(key.into()),
+        value,
+        ..Record::default()
+    }
+}
+
 impl RowWriter {
     pub(super) fn new(topic: &str, table: &StoredTable) -> QueryResult<Self> {
         let schema = Arc::clone(table.columns()?.arrow());
@@ -110,28 +119,15 @@ impl RowWriter {
             key = Some(ViewKey { columns, codec });
         }
 
-        let header = Header {
-            key: VIEW_HEADER.into(),
-            value: Some(topic.to_owned().into()),
-        };
         Ok(Self {
             topic: topic.to_owned(),
-            header,
+            codec: RowCodec::new(&schema)?,
             schema,
             key,
             is_append_only: table.is_append_only,
             by_hash: HashMap::new(),
             buffered_bytes: 0,
         })
-    }
-
-    fn record(&self, key: impl Into<Bytes>, value: Option<Bytes>) -> Record {
-        Record {
-            key: Some(key.into()),
-            value,
-            headers: vec![self.header.clone()],
-            ..Record::default()
-        }
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -152,9 +148,9 @@ impl RowWriter {
         // If the topic accepts the largest inserted row, it accepts them all.
         let inserted = (0..weights.len()).filter(|row| weights[*row] > 0);
         if let Some(row) = inserted.max_by_key(|row| size(*row)) {
-            let record = self.record(key(row).to_vec(), Some(values.value(row).to_owned().into()));
+            let largest = record(key(row).to_vec(), Some(values.value(row).to_owned().into()));
             outputs
-                .check(&self.topic, &record)
+                .check(&self.topic, &largest)
                 .map_err(|error| DataflowError::Limit(error.to_string()))?;
         }
 
@@ -216,7 +212,7 @@ impl RowWriter {
         if self.is_append_only {
             self.append_rows(store, &values, &weights, outputs)
         } else {
-            self.count_rows(store, &values, &weights)
+            self.count_rows(store, &rows, &values, &weights)
         }
     }
 
@@ -236,11 +232,7 @@ impl RowWriter {
         for (value, weight) in values.iter().flatten().zip(weights) {
             let value = Bytes::from(value.to_owned());
             for copy in std::iter::repeat_n(value, *weight as usize) {
-                outputs.push(
-                    &self.topic,
-                    0,
-                    self.record(sequence.to_string(), Some(copy)),
-                );
+                outputs.push(&self.topic, 0, record(sequence.to_string(), Some(copy)));
                 sequence += 1;
             }
         }
@@ -251,12 +243,14 @@ impl RowWriter {
     fn count_rows(
         &mut self,
         store: &mut StateStore,
+        rows: &RecordBatch,
         values: &StringArray,
         weights: &[i64],
     ) -> Result<()> {
-        for (value, weight) in values.iter().flatten().zip(weights) {
-            let value = Bytes::from(value.to_owned());
-            let hash: [u8; 16] = *digest(&SHA256, &value)
+        let encoded = self.codec.encode(rows.columns())?;
+        for (row, weight) in weights.iter().enumerate() {
+            let value = Bytes::from(values.value(row).to_owned());
+            let hash: [u8; 16] = *digest(&SHA256, encoded.get(row))
                 .as_ref()
                 .first_chunk()
                 .expect("SHA-256 has 32 bytes");
@@ -282,19 +276,22 @@ impl RowWriter {
                 assert!(new >= 0, "only an existing row is deleted");
                 for copy in old.min(new)..old.max(new) {
                     let value = (new > old).then(|| self.by_hash[&hash].clone());
-                    outputs.push(
-                        &self.topic,
-                        0,
-                        self.record(format!("{hash:032x}-{copy}"), value),
-                    );
+                    outputs.push(&self.topic, 0, record(format!("{hash:032x}-{copy}"), value));
                 }
             } else if old.as_deref() != new
                 && let Some(stored) = new.or(old.as_deref())
             {
                 // Write the new row, or a tombstone with the key of the deleted row.
                 let row = StoredRow::parse(stored);
+
+                // A wider type can give the same key another text, such as 10.0 for 10.
+                let old_key = old.as_deref().map(|old| StoredRow::parse(old).key);
+                if let Some(old_key) = old_key.filter(|old_key| *old_key != row.key) {
+                    outputs.push(&self.topic, 0, record(old_key.to_vec(), None));
+                }
+
                 let value = new.is_some().then(|| row.value.to_vec().into());
-                outputs.push(&self.topic, 0, self.record(row.key.to_vec(), value));
+                outputs.push(&self.topic, 0, record(row.key.to_vec(), value));
             }
         }
 

@@ -16,7 +16,9 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::{Extension, Json, Router};
 use serde_json::json;
-use tailwater_analytics_api::{AnalyticsError, JobKind, JobSpec, LookupRequest, StartPosition};
+use tailwater_analytics_api::{
+    AnalyticsError, JobKind, JobOutput, JobSpec, LookupRequest, StartPosition,
+};
 use tailwater_jobs::{JobDirectory, JobError, PlacedJob, Prepared, ProcessorType};
 use tailwater_security::Operation;
 use tailwater_service::{Budget, Caller, ServiceError, reserve_memory, with_permit};
@@ -27,8 +29,6 @@ use crate::engine::QueryEngine;
 use crate::error::{ErrorKind, QueryResult};
 use crate::worker::Task;
 
-/// The size limit of a view's plan, which must fit into the job's record in the jobs topic.
-const PLAN_BYTES_MAX: usize = 512 << 10;
 /// The maximum number of lookups in progress, in total and for one user. Further lookups wait.
 const LOOKUPS_MAX: usize = 256;
 const LOOKUPS_PER_USER_MAX: usize = 16;
@@ -57,17 +57,37 @@ impl ProcessorType for Views {
         old: Option<&JobSpec>,
         caller: &Caller,
     ) -> Result<Prepared, JobError> {
-        // A change to an existing view keeps its inputs, and is not planned again.
+        // Only a new query or a new format can be invalid.
+        let wanted = settings(spec).clone();
         if let Some(old) = old {
             spec.topic.clone_from(&old.topic);
-            return Ok(Prepared::default());
+            if (&wanted.sql, wanted.format) == (&settings(old).sql, settings(old).format) {
+                return Ok(Prepared::default());
+            }
         }
 
         let plan: ViewPlan = self
             .engine
-            .run(caller.clone(), Task::PlanView(settings(spec).sql.clone()))
+            .run(caller.clone(), Task::PlanView(wanted))
             .await?;
-        spec.topic = plan.inputs.join(",");
+        let mut topics = plan.inputs.clone();
+        if old.is_some() {
+            let jobs = &self.engine.config.jobs;
+            let missing = || JobError::NotFound(format!("view {} does not exist", spec.name));
+            let view = find(jobs, |view| view.job.spec.name == spec.name)
+                .await?
+                .ok_or_else(missing)?;
+            self.check_dependants(&view, &plan, caller).await?;
+
+            // The view keeps running with the previous query, which it may just be switching to.
+            for earlier in [&view.plan, &view.requested_plan] {
+                topics.extend(ViewPlan::parse(earlier)?.inputs);
+            }
+            topics.retain(|topic| plan.inputs.contains(topic) || reads(&view, topic));
+            topics.sort();
+            topics.dedup();
+        }
+        spec.topic = topics.join(",");
 
         // A topic has one position, and a table is read from its beginning.
         let tables = plan.roles.tables.clone();
@@ -80,18 +100,16 @@ impl ProcessorType for Views {
             )));
         }
 
-        let plan = json!(plan).to_string();
-        if plan.len() > PLAN_BYTES_MAX {
-            return Err(JobError::Invalid(
-                "the view's topics have too many columns".to_owned(),
-            ));
-        }
         Ok(Prepared {
-            plan,
+            plan: plan.to_json(),
             records: Vec::new(),
             tables,
         })
     }
+}
+
+fn reads(view: &PlacedJob, topic: &str) -> bool {
+    view.job.spec.topic.split(',').any(|input| input == topic)
 }
 
 /// The error for reading a view whose rows are incomplete.
@@ -118,7 +136,10 @@ pub(crate) async fn table_of(
     jobs: &JobDirectory,
     topic_id: Uuid,
 ) -> QueryResult<Option<StoredTable>> {
-    let Some(placed) = find(jobs, |view| view.topic_id == Some(topic_id)).await? else {
+    // A view may have published new columns a moment ago.
+    jobs.sync().await?;
+    let is_owner = |view: &PlacedJob| view.topic_id == Some(topic_id);
+    let Some(placed) = jobs.jobs(JobKind::View).into_iter().find(is_owner) else {
         return Ok(None);
     };
     check_valid(&placed).map_err(|error| {
@@ -167,6 +188,44 @@ impl Views {
             .route("/v1/views/{name}/lookup", get(lookup_one).post(lookup))
             .route("/v1/views/{name}/flink", get(export))
             .with_state(self)
+    }
+
+    /// Fails if a new plan would break another view of the same owner. Another user's view must not
+    /// keep the owner from changing this one.
+    async fn check_dependants(
+        &self,
+        view: &PlacedJob,
+        plan: &ViewPlan,
+        caller: &Caller,
+    ) -> Result<(), JobError> {
+        let name = &view.job.spec.name;
+        for other in self.engine.config.jobs.jobs(JobKind::View) {
+            if other.job.owner != view.job.owner || !reads(&other, name) {
+                continue;
+            }
+
+            let task = Task::CheckDependant {
+                dependant: ViewPlan::parse(&other.plan)?.into(),
+                view: name.clone(),
+                table: plan.result.clone().into(),
+            };
+            match self
+                .engine
+                .run(caller.clone(), task)
+                .await
+                .map_err(JobError::from)
+            {
+                Err(JobError::Invalid(reason)) => {
+                    return Err(JobError::Conflict(format!(
+                        "the new query would break view {}: {reason}. Change or delete that view \
+                         first",
+                        other.job.spec.name
+                    )));
+                }
+                checked => checked?,
+            }
+        }
+        Ok(())
     }
 
     /// Returns a view, if the caller may read its topic.
@@ -283,6 +342,11 @@ async fn export(
         check_read(&caller, topic).await?;
     }
 
-    let task = Task::ExportView(placed.job.spec.into(), plan);
+    // Export the query that the view runs, which differs from its settings during a replacement.
+    let spec = JobSpec {
+        output: JobOutput::View(plan.spec.clone().into()),
+        ..placed.job.spec
+    };
+    let task = Task::ExportView(spec.into(), plan.into());
     Ok(Json(views.engine.run(caller, task).await?))
 }

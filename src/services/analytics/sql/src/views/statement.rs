@@ -1,6 +1,6 @@
-//! `CREATE MATERIALIZED VIEW` and `DROP MATERIALIZED VIEW`.
+//! `CREATE [OR REPLACE] MATERIALIZED VIEW` and `DROP MATERIALIZED VIEW`.
 //!
-//! The service executes these statements itself, by creating or deleting the view's background job.
+//! The service executes these statements itself, by creating, changing or deleting the view's job.
 //! It recognizes them from their tokens, and keeps the view's query as text. Parsing that query is
 //! left to a worker process, so that hostile SQL cannot crash the service.
 
@@ -31,12 +31,14 @@ pub(crate) struct ViewStatement {
     created: Option<Box<JobSpec>>,
     /// Whether it has `IF [NOT] EXISTS`.
     is_conditional: bool,
+    /// Whether it has `OR REPLACE`.
+    replaces: bool,
 }
 
 fn usage() -> QueryError {
     ErrorKind::Syntax.error(
-        "expected CREATE MATERIALIZED VIEW [IF NOT EXISTS] name [WITH (option = 'value', ...)] AS \
-         SELECT ..., or DROP MATERIALIZED VIEW [IF EXISTS] name",
+        "expected CREATE [OR REPLACE] MATERIALIZED VIEW [IF NOT EXISTS] name [WITH (option = \
+         'value', ...)] AS SELECT ..., or DROP MATERIALIZED VIEW [IF EXISTS] name",
     )
 }
 
@@ -52,10 +54,14 @@ fn options(words: &[&str]) -> QueryResult<JobSettings> {
             [name @ "start_over", "=", value @ ("true" | "false")] => {
                 (name.to_owned(), json!(value == "true"))
             }
+            ["format" | "value_format" | "value.format", "=", value] => (
+                "format".to_owned(),
+                json!(value.to_lowercase().trim_end_matches("-confluent")),
+            ),
             [name, "=", value] if TEXT_OPTIONS.contains(&name) => (name.to_owned(), json!(value)),
             _ => {
                 return Err(ErrorKind::Syntax.error(
-                    "expected option = 'value', with lateness, idle_timeout, late_topic, start, \
+                    "expected option = 'value', with lateness, idle_timeout, late_topic, format, start, \
                      start_over, on_error, dead_letter_topic or credentials_secret",
                 ));
             }
@@ -101,14 +107,16 @@ impl ViewStatement {
         let mut tokens = tokenize(sql)?;
         tokens.retain(|token| !is_whitespace(token) && token.token != Token::SemiColon);
         let words = significant_words(&tokens);
-        let words = Vec::from_iter(words.iter().map(String::as_str));
+        let mut words = Vec::from_iter(words.iter().map(String::as_str));
 
-        if let ["create", "or", "replace", "materialized", ..]
-        | ["alter" | "refresh" | "show", "materialized", ..] = words[..]
-        {
+        let replaces = words.starts_with(&["create", "or", "replace"]);
+        if replaces {
+            words.drain(1..3);
+        }
+        if let ["alter" | "refresh" | "show", "materialized", ..] = words[..] {
             return Err(ErrorKind::Unsupported.error(
                 "a view refreshes itself, and `tailwater views` lists and alters views; to change \
-                 its query, drop it and create it again",
+                 its query, use CREATE OR REPLACE MATERIALIZED VIEW",
             ));
         }
         let [
@@ -128,6 +136,11 @@ impl ViewStatement {
             &["if", "exists"]
         };
         let is_conditional = rest.starts_with(condition);
+        if replaces && is_conditional {
+            return Err(
+                ErrorKind::Syntax.error("OR REPLACE and IF NOT EXISTS contradict each other")
+            );
+        }
         let rest = rest.strip_prefix(condition).unwrap_or(rest);
         let rest = rest.strip_prefix(&["public", "."]).unwrap_or(rest);
         let (&name, rest) = rest.split_first().ok_or_else(usage)?;
@@ -140,6 +153,7 @@ impl ViewStatement {
                 name: name.to_owned(),
                 created: None,
                 is_conditional,
+                replaces,
             }));
         }
 
@@ -171,6 +185,7 @@ impl ViewStatement {
             name: name.to_owned(),
             created: Some(spec.into()),
             is_conditional,
+            replaces,
         }))
     }
 
@@ -187,6 +202,11 @@ impl ViewStatement {
             }
             return Ok("DROP MATERIALIZED VIEW");
         };
+
+        if self.replaces && jobs.is_visible(caller, JobKind::View, &self.name).await {
+            jobs.alter(caller, JobSpec::clone(spec)).await?;
+            return Ok("CREATE MATERIALIZED VIEW");
+        }
 
         // A conflict can have other causes than an existing view. IF NOT EXISTS ignores it only if
         // the caller may see a view with this name.

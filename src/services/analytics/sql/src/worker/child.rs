@@ -117,7 +117,12 @@ fn run_query(task: Task, query: &Arc<QueryContext>) -> io::Result<()> {
 
 async fn run_task(task: Task, query: &Arc<QueryContext>) -> QueryResult<()> {
     match task {
-        Task::PlanView(sql) => Box::pin(views::plan::write_plan(&sql, query)).await,
+        Task::PlanView(spec) => Box::pin(views::plan::write_plan(spec, query)).await,
+        Task::CheckDependant {
+            dependant,
+            view,
+            table,
+        } => Box::pin(views::check_dependant(&view, *table, *dependant, query)).await,
         Task::ExportView(spec, plan) => {
             Box::pin(views::flink::write_statements(&spec, &plan, query)).await
         }

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
-use tailwater_analytics_api::{JobSpec, QueryRequest, QueryStatistics, SearchRequest};
+use tailwater_analytics_api::{JobSpec, QueryRequest, QueryStatistics, SearchRequest, ViewSpec};
 use tailwater_client::Header;
 use tailwater_jobs::WorkerLogin;
 use tailwater_source::{Record, ScoredRecord};
@@ -15,7 +15,7 @@ use tailwater_source::{Record, ScoredRecord};
 use crate::error::QueryResult;
 use crate::postgres::StatementTask;
 use crate::type_cache::EncodedTypes;
-use crate::views::ViewPlan;
+use crate::views::{StoredTable, ViewPlan};
 
 /// The work of one worker.
 #[derive(Serialize, Deserialize)]
@@ -29,9 +29,16 @@ pub(crate) enum Task {
     /// Outputs `ResultPart`s.
     ExecuteStatement(StatementTask),
     /// Outputs the `ViewPlan` of a query.
-    PlanView(String),
+    PlanView(ViewSpec),
+    /// Outputs nothing, and fails if a view with this plan could not read the named view once that
+    /// has these columns.
+    CheckDependant {
+        dependant: Box<ViewPlan>,
+        view: String,
+        table: Box<StoredTable>,
+    },
     /// Outputs the Flink statements of a view.
-    ExportView(Box<JobSpec>, ViewPlan),
+    ExportView(Box<JobSpec>, Box<ViewPlan>),
 }
 
 /// Everything that a worker needs. It has the caller's credentials, and therefore does not

@@ -32,7 +32,7 @@ use self::exact_sum::ExactSum;
 use self::sorted_values::{RankCursor, SortedValues};
 use self::strategy::Strategy;
 use crate::changes::check_size;
-use crate::encoding::{Datum, EncodedRows, KeyExprs};
+use crate::encoding::{Datum, EncodedRows, KeyExprs, scale};
 use crate::functions::percentile::Percentile;
 use crate::{Changes, DataflowError, Result, StateStore};
 
@@ -41,6 +41,8 @@ pub(crate) struct AggregateCall {
     function: Arc<AggregateFunctionExpr>,
     strategy: Strategy,
     operands: KeyExprs,
+    /// The type of the first operand.
+    operand_type: DataType,
     /// The order of the stored operands.
     order: KeyExprs,
     filter: Option<PhysicalExprRef>,
@@ -61,6 +63,9 @@ pub(crate) struct CallState {
     /// The sum of integers or decimals, or DataFusion's state.
     #[serde(rename = "p", skip_serializing_if = "is_null")]
     partial: Datum,
+    /// The decimal places of that sum, which it keeps if its operands have since become doubles.
+    #[serde(rename = "s", skip_serializing_if = "Option::is_none")]
+    places: Option<i8>,
     #[serde(rename = "f", skip_serializing_if = "Option::is_none")]
     float_sum: Option<ExactSum>,
     #[serde(rename = "q", skip_serializing_if = "Option::is_none")]
@@ -173,6 +178,7 @@ impl AggregateCall {
 
         Ok(Self {
             operands: KeyExprs::new(operands, input)?,
+            operand_type,
             order: KeyExprs::sorted(order, input)?,
             filter: call.filter,
             function,
@@ -298,6 +304,7 @@ impl AggregateCall {
             }
         } else if let Some(value) = operand.number.as_exact() {
             state.add_exact(in_range(value.checked_mul(weight.into()))?)?;
+            state.places = Some(scale(&self.operand_type)).filter(|places| *places != 0);
         }
         Ok(())
     }
@@ -329,6 +336,7 @@ impl AggregateCall {
         into.count += other.count;
         if let Some(sum) = other.partial.as_exact() {
             into.add_exact(sum)?;
+            into.places = other.places;
         }
         if let Some(sum) = &other.float_sum {
             into.float_sum.get_or_insert_default().add_all(sum)?;
@@ -379,16 +387,17 @@ impl AggregateCall {
     /// Returns the result of a call that needs no stored operand for it.
     fn result_from_state(&self, state: &CallState) -> Result<Datum> {
         let count = state.count;
-        Ok(match (&self.strategy, &state.float_sum) {
+        Ok(match (&self.strategy, self.operand_type.is_floating()) {
             (Strategy::Count, _) => Datum::Int(count),
             _ if count == 0 => Datum::Null,
-            (Strategy::Sum, Some(sum)) => Datum::Float(sum.value()),
-            (Strategy::Sum, None) => state.partial.clone(),
-            (Strategy::Average(_), Some(sum)) => Datum::Float(sum.value() / count as f64),
-            (Strategy::Average(factor), None) => {
+            (Strategy::Sum, true) => Datum::Float(state.float_total()?),
+            (Strategy::Sum, false) => state.partial.clone(),
+            (Strategy::Average(_), true) => Datum::Float(state.float_total()? / count as f64),
+            (Strategy::Average(factor), false) => {
                 let sum = state.partial.as_exact().unwrap_or(i256::ZERO);
                 let scaled = in_range(sum.checked_mul(*factor))?;
-                Datum::decimal(in_range(scaled.checked_div(count.into()))?)
+                let average = in_range(scaled.checked_div(count.into()))?;
+                Datum::fraction(average, scale(self.function.field().data_type()))
             }
             (
                 &Strategy::Spread {
@@ -460,6 +469,22 @@ impl CallState {
         let sum = self.partial.as_exact().unwrap_or(i256::ZERO);
         self.partial = Datum::decimal(in_range(sum.checked_add(value))?);
         Ok(())
+    }
+
+    /// Returns the sum of doubles, including the operands from when they were still integers.
+    fn float_total(&self) -> Result<f64> {
+        let Some(unscaled) = self.partial.as_exact() else {
+            return Ok(self.float_sum.as_ref().map_or(0.0, ExactSum::value));
+        };
+
+        let unit = i256::from(10).wrapping_pow(self.places.unwrap_or(0).unsigned_abs().into());
+        let whole = unscaled.wrapping_div(unit).as_i128();
+        let rounded = whole as f64;
+
+        let mut total = self.float_sum.clone().unwrap_or_default();
+        total.add(rounded, 1)?;
+        total.add((whole - rounded as i128) as f64, 1)?;
+        Ok(total.value())
     }
 
     /// Returns the variance, or `None` if there are too few values.

@@ -350,7 +350,7 @@ pub(crate) async fn write_statements(
                 .map(|field| field.name().clone()),
         );
     }
-    let compiled = Box::pin(ContinuousQuery::compile(&view.sql, plan, query)).await?;
+    let compiled = Box::pin(ContinuousQuery::compile(plan, query)).await?;
     let inputs = &compiled.dataflow.inputs;
     let translation = translate(&view.sql, names)?;
     check_window_functions(&translation, &compiled.dataflow, plan)?;

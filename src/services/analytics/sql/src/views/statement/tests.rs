@@ -128,7 +128,7 @@ fn rejects_malformed_and_unsupported_statements() {
         ("CREATE MATERIALIZED VIEW v WITH (start_over = 'maybe') AS SELECT 1", Syntax),
         ("DROP MATERIALIZED VIEW IF EXISTS", Syntax),
         ("DROP MATERIALIZED VIEW a, b", Syntax),
-        ("CREATE OR REPLACE MATERIALIZED VIEW v AS SELECT 1", Unsupported),
+        ("CREATE OR REPLACE MATERIALIZED VIEW IF NOT EXISTS v AS SELECT 1", Syntax),
         ("ALTER MATERIALIZED VIEW v RENAME TO w", Unsupported),
         ("REFRESH MATERIALIZED VIEW v", Unsupported),
     ];

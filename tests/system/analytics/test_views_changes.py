@@ -1,0 +1,268 @@
+"""Views follow drifting types and replaced queries, also through kills, and can write Avro."""
+
+import json
+import random
+import shutil
+import signal
+from datetime import UTC, datetime
+from decimal import Decimal
+from pathlib import Path
+
+import duckdb
+import pytest
+from confluent_kafka.schema_registry import SchemaRegistryClient
+from confluent_kafka.schema_registry.avro import AvroDeserializer
+from confluent_kafka.serialization import MessageField, SerializationContext
+
+from system.analytics.processors import signal_workers
+from system.analytics.test_views_differential import canonical
+
+pytestmark = pytest.mark.brokers("standalone")
+
+
+def replace(views, name, sql, **options):
+    return views.request("PUT", f"/{name}", {"name": name, "view": {"sql": sql, **options}})
+
+
+def lookup(views, name, *keys):
+    return views.request("POST", f"/{name}/lookup", {"keys": keys}).ok()["rows"]
+
+
+def kill_and_lose_cache(service):
+    service.kill()
+    shutil.rmtree(service.directory / "state")
+    service.start()
+
+
+class Drift:
+    """A topic whose field x gains fractions, whose z is null at first, and whose object o gains a field."""
+
+    def __init__(self, broker):
+        self.broker = broker
+        self.topic = broker.topic(2, {"retention.ms": -1})
+        self.random = random.Random(7)
+        self.count = 0
+        self.oracle = duckdb.connect()
+        self.oracle.sql("CREATE TABLE stream (id int, _key text, g text, x double, z int, o struct(n int, m int))")
+        self.oracle.sql(
+            "CREATE VIEW latest AS FROM stream QUALIFY id = max(id) OVER (PARTITION BY _key) AND g IS NOT NULL"
+        )
+
+    def produce(self, stage):
+        pick = self.random.choice
+        records = []
+        for _ in range(40):
+            self.count += 1
+            key = f"k{pick(range(12))}"
+            row = {
+                "id": self.count,
+                "g": pick(["g0", "g1", "g2"]),
+                "x": pick([1, 5, 10, -3] + [10.5, -0.25] * (stage >= 1)),
+                "z": pick([None] + [9, 12] * (stage >= 2)),
+                "o": {"n": pick(range(3))} | ({"m": pick(range(3))} if stage >= 3 else {}),
+            }
+            records.append((key, row))
+            values = [row["id"], key, row["g"], row["x"], row["z"], {"m": None} | row["o"]]
+            self.oracle.execute("INSERT INTO stream VALUES (?, ?, ?, ?, ?, ?)", values)
+        self.broker.produce(self.topic, records)
+
+    def ours(self, template):
+        return template.format(stream=self.topic, latest=f"latest('{self.topic}')")
+
+    def expected(self, template):
+        return canonical(self.oracle.sql(template.format(stream="stream", latest="latest")).fetchall())
+
+
+def test_drifting_types_equal_batch_results_through_kills(broker, service, views, queries):
+    templates = [
+        "SELECT g, sum(x), avg(x), min(x), count(DISTINCT x), count(z), sum(z), max(z) FROM {latest} GROUP BY g",
+        "SELECT x, count(*) AS n FROM {latest} GROUP BY x",
+        "SELECT l.x, r.z, r.o FROM {latest} l JOIN {latest} r ON l.x = r.x AND l.g < r.g",
+        "SELECT id, x FROM {latest} ORDER BY x DESC, id LIMIT 3",
+        "SELECT id, x, z, o FROM {stream} WHERE x > 2",
+        # Division stops rounding, so these views are rebuilt.
+        "SELECT g, sum(x / 4) FROM {latest} GROUP BY g",
+        "SELECT id, x / 4 AS quarter FROM {stream}",
+    ]
+    drift = Drift(broker)
+    drift.produce(0)
+    created = {views.create(sql=drift.ours(template)): template for template in templates}
+    names = list(created)
+    for index, reader in ((1, "SELECT sum(x * n), max(x) FROM {}"), (6, "SELECT count(*), sum(quarter) FROM {}")):
+        created[views.create(sql=reader.format(names[index]))] = reader.format(f"({templates[index]})")
+    for name in created:
+        views.caught_up(name)
+
+    def kill_workers():
+        signal_workers(service, signal.SIGKILL)
+
+    for stage, disturb in ((1, kill_workers), (2, lambda: kill_and_lose_cache(service)), (3, kill_workers)):
+        drift.produce(stage)
+        disturb()
+        drift.produce(stage)
+        views.caught_up(names[0])
+
+    for name, template in created.items():
+        assert views.caught_up(name)["records_rejected"] == 0
+        rows = queries.rows(f"SELECT * FROM {name}")
+        assert canonical(rows) == canonical(views.rows(name)) == drift.expected(template), template
+    for template in templates:
+        assert canonical(queries.rows(drift.ours(template))) == drift.expected(template), template
+
+    counts = dict(drift.oracle.sql("SELECT x, count(*) FROM latest GROUP BY x").fetchall())
+    assert [row["n"] for row in lookup(views, names[1], *counts)] == list(counts.values())
+
+
+def test_types_widen_after_retention_has_deleted_the_input(broker, cli, views, queries):
+    topic = broker.topic()
+    broker.produce(topic, [{"g": "a", "x": 10, "z": None}, {"g": "b", "x": 5, "z": None}])
+    totals = views.create(sql=f"SELECT g, sum(x), avg(x), max(z) FROM {topic} GROUP BY g")
+    copies = views.create(sql=f"SELECT * FROM {topic}")
+    halves = views.create(sql=f"SELECT sum(x / 2) FROM {topic}")
+    for name in (totals, copies, halves):
+        views.caught_up(name)
+
+    broker.delete_records(topic, 2)
+    broker.produce(topic, [{"g": "a", "x": 10.5, "z": 9, "new": True}])
+    assert sorted(views.rows(totals)) == [["a", 20.5, 10.25, 9], ["b", 5, 5, None]]
+    assert lookup(views, totals, "b")[0]["sum"] == 5
+    views.caught_up(copies)
+    assert queries.rows(f"SELECT x, new FROM {copies} ORDER BY x") == [[5, None], [10, None], [10.5, True]]
+
+    # This view's earlier results were rounded, and their records are gone.
+    views.wait_for_state(halves, "failed", "--skip-deleted")
+    cli.run("views", "resume", halves, "--skip-deleted")
+    assert views.rows(halves) == [[5.25]]
+
+
+def test_replacement_keeps_the_groups_of_an_aggregate(broker, cli, views, queries):
+    topic = broker.topic()
+    broker.produce(topic, [{"g": g, "n": n} for g, n in (("a", 1), ("b", 5), ("b", 5), ("c", 20))])
+    name = views.create(sql=f"SELECT g, sum(n) AS total FROM {topic} GROUP BY g HAVING sum(n) < 15")
+    reader = views.create(sql=f"SELECT sum(total) FROM {name}")
+    views.caught_up(name)
+    broker.delete_records(topic, 4)
+
+    query = f"SELECT g, sum(n) AS total FROM {topic} GROUP BY g HAVING sum(n) > 5"
+    cli.run("query", f"CREATE OR REPLACE MATERIALIZED VIEW {name} WITH (lateness = '5 minutes') AS {query}")
+    written = [(message.key(), message.value()) for message in broker.consume(name)][:2]
+    assert sorted(views.rows(name)) == [["b", 10], ["c", 20]]
+    assert [(message.key(), message.value()) for message in broker.consume(name)] == [
+        *written,
+        (b'{"g":"a"}', None),
+        (b'{"g":"c"}', b'{"g":"c","total":20}'),
+    ]
+
+    cli.run("views", "alter", name, "--sql", query.replace("AS total", "AS total, -sum(n) AS debt"))
+    broker.produce(topic, [{"g": "a", "n": 9}])
+    cli.run("views", "status", name, "--wait")
+    assert lookup(views, name, "a") == [{"g": "a", "total": 10, "debt": -10}]
+    assert views.rows(reader) == queries.rows(f"SELECT -sum(debt) FROM {name}") == [[40]]
+
+    replace(views, name, f"SELECT g, count(*) FROM {topic} GROUP BY g").rejected(40901, reader)
+    replace(views, name, f"SELECT g, max(g) AS total FROM {topic} GROUP BY g").rejected(40901, reader)
+    replace(views, name, f"SELECT g, sum AS total FROM {reader}, {topic}").rejected(40002, "")
+
+
+def test_rebuild_switches_to_other_topics_through_kills(broker, service, views, queries):
+    old, new = broker.topic(), broker.topic(3)
+    broker.produce(old, [{"g": f"old{n}", "n": n} for n in range(5)])
+    broker.produce(new, [{"g": f"g{n % 4000}", "n": n} for n in range(20_000)])
+    name = views.create(sql=f"SELECT g, max(n) AS top FROM {old} GROUP BY g")
+    reader = views.create(sql=f"SELECT count(*), sum(top) FROM {name}")
+    assert views.rows(name) and views.rows(reader) == [[5, 10]]
+
+    query = f"SELECT g, min(n) AS top, count(*) AS n FROM {new} GROUP BY g"
+    replace(views, name, query).ok()
+    kills = 0
+
+    def has_switched(status):
+        # Each worker is killed after its first commit that the status shows.
+        nonlocal kills, last_commit
+        if status["state"] == "running" and "rebuild" not in status:
+            return True
+        if status["last_commit_ms"] != last_commit and kills < 8:
+            last_commit, kills = status["last_commit_ms"], kills + 1
+            broker.produce(new, [{"g": "g0", "n": -kills}])
+            signal_workers(service, signal.SIGKILL)
+        return False
+
+    last_commit = None
+    views.wait(name, has_switched)
+    expected = sorted(queries.rows(query))
+    assert kills > 0 and sorted(views.rows(name)) == sorted(queries.rows(f"SELECT * FROM {name}")) == expected
+    assert views.rows(reader) == [[4000, sum(top for _, top, _ in expected)]]
+
+    broker.wait("the old topic is released", lambda: views.request("GET", f"/{name}").ok()["spec"]["topic"] == new)
+    broker.delete_topic(old)
+    broker.produce(new, [{"g": "last", "n": 1}])
+    views.caught_up(name)
+    assert lookup(views, name, "last", "old1") == [{"g": "last", "top": 1, "n": 1}, None]
+
+
+def test_failing_replacement_leaves_the_view_working_and_a_good_one_repairs_it(broker, cli, views, queries):
+    topic = broker.topic()
+    broker.produce(topic, [{"n": 1}, {"n": 5}])
+    name = views.create(sql=f"SELECT 10 / n AS ratio FROM {topic}")
+    views.caught_up(name)
+
+    replace(views, name, f"SELECT 10 / (n - 5) AS ratio FROM {topic}").ok()
+    cli.run("views", "status", name, "--wait", status=1, says="division by zero")
+    broker.produce(topic, [{"n": 2}])
+    assert views.rows(name) == [[10], [2], [5]]
+
+    broker.produce(topic, [{"n": 0}])
+    views.wait_for_state(name, "failed", "by zero")
+    file = broker.work / "views.yaml"
+    file.write_text(json.dumps({"views": {name: {"sql": f"SELECT 20 / n AS ratio FROM {topic} WHERE n > 1"}}}))
+    cli.run("apply", "-f", file)
+    assert views.rows(name) == queries.rows(f"SELECT * FROM {name}") == [[4], [10]]
+
+
+def test_avro_rows_are_read_by_a_deserializer_sql_lookups_and_views(broker, service, cli, views, queries):
+    topic = broker.topic()
+    broker.produce(topic, [{"g": "a", "x": 10, "o": {"tags": ["t"]}}], timestamp=1_750_000_000_000)
+    query = f"SELECT g, sum(x) AS total, max(_timestamp) AS last, max(o.tags) AS tags FROM {topic} GROUP BY g"
+    name = views.create(sql=query)
+    reader = views.create(sql=f"SELECT sum(total), max(last) FROM {name}")
+    cli.run("query", f"CREATE OR REPLACE MATERIALIZED VIEW {name} WITH (format = 'avro') AS {query}")
+    deserialize = AvroDeserializer(SchemaRegistryClient({"url": service.registry}))
+
+    def last_row():
+        views.caught_up(name)
+        return deserialize(broker.consume(name)[-1].value(), SerializationContext(name, MessageField.VALUE))
+
+    last = datetime.fromtimestamp(1_750_000_000, UTC)
+    assert last_row() == {"g": "a", "total": Decimal(10), "last": last, "tags": ["t"]}
+    broker.produce(topic, [{"g": "b", "x": 0.5}], timestamp=1_750_000_000_000)
+    assert last_row() == {"g": "b", "total": 0.5, "last": last, "tags": None}
+
+    assert queries.rows(f"SELECT g, total, tags FROM {name} ORDER BY g") == [["a", 10, ["t"]], ["b", 0.5, None]]
+    assert lookup(views, name, "b")[0]["total"] == 0.5
+    assert canonical(views.rows(reader)) == canonical([[10.5, last]])
+    views.post(sql=f'SELECT x AS "a b" FROM {topic}', format="avro").rejected(40002, "a b")
+
+
+def worker_write_bytes(service):
+    children = Path(f"/proc/{service.process.pid}/task").glob("*/children")
+    workers = [pid for file in children for pid in file.read_text().split()]
+    [job] = [pid for pid in workers if Path(f"/proc/{pid}/comm").read_text().startswith("tailwater-job")]
+    return int(dict(line.split(": ") for line in Path(f"/proc/{job}/io").read_text().splitlines())["write_bytes"])
+
+
+@pytest.mark.slow
+def test_counting_by_random_keys_writes_little_at_any_size(broker, service, views):
+    generator = random.Random(1)
+    topic = broker.topic()
+    broker.produce(topic, [{"k": "first", "n": 0}])
+    name = views.create(sql=f"SELECT k, count(*) FROM {topic} GROUP BY k")
+
+    records = 0
+    for _ in range(8):
+        broker.produce(topic, ({"k": generator.randbytes(8).hex(), "n": 1_000_000_000} for _ in range(100_000)))
+        records += 100_000
+        state_bytes = views.caught_up(name)["state_bytes"]
+        written = worker_write_bytes(service) / records
+        print(f"{records} keys, {state_bytes} bytes of state: {written:.0f} bytes written for each record")
+        assert written <= 400
+    assert written > 0
