@@ -312,6 +312,7 @@ impl<O: JobOptions> Jobs<O> {
             merge(&mut settings, options)?;
             let job = client.create_job(&JobSpec::from_settings(kind, name, settings)?)?;
             backlog.clone_from(&job.status.partitions);
+            warn_of_state(&job);
             Ok(job)
         })?;
 
@@ -426,6 +427,7 @@ impl<O: JobOptions> Jobs<O> {
     fn status(&self, job: &Job) -> anyhow::Result<()> {
         self.source_warnings.print(job);
         warn_of_rebuild(job);
+        warn_of_state(job);
         if self.output.is_non_default() {
             return self.output.print(&COLUMNS, vec![row(job)]);
         }
@@ -480,6 +482,13 @@ impl SourceWarnings {
                 notice!("{line}");
             }
         }
+    }
+}
+
+/// Prints the parts of a view's state that grow for as long as records arrive.
+fn warn_of_state(job: &Job) {
+    for state in &job.status.unbounded_state {
+        notice!("warning: {} has unbounded state: {state}", job.spec.name);
     }
 }
 

@@ -163,6 +163,7 @@ fn copy_result(
                 notice!("{tag}");
                 break;
             }
+            QueryEvent::Warning(warning) => notice!("warning: {warning}"),
             QueryEvent::Columns(columns) => formatter.columns = columns,
             QueryEvent::Rows(rows) => {
                 for row in rows {

@@ -23,7 +23,14 @@ pub(crate) struct ViewOptions {
     #[arg(long, value_name = "FORMAT", value_parser = ["json", "avro"])]
     #[serde(rename = "format")]
     value_format: Option<String>,
-    /// How far a record may be behind in event time without counting as late [default: 1h]
+    /// Time without a change after which state that has no watermark expires [default: never]
+    #[arg(long = "ttl", value_name = "DURATION", value_parser = parse_duration_ms)]
+    ttl_ms: Option<u64>,
+    /// Time after which written rows are deleted from the view's topic [default: never]
+    #[arg(long = "retention", value_name = "DURATION", value_parser = parse_duration_ms)]
+    retention_ms: Option<u64>,
+    /// How far a record may be behind in event time without counting as late [default: 1h, or 10s
+    /// with EMIT ON WINDOW CLOSE]
     #[arg(long = "lateness", value_name = "DURATION", value_parser = parse_duration_ms)]
     lateness_ms: Option<u64>,
     /// Time without records after which the watermark stops waiting for a partition [default: 1m]

@@ -335,7 +335,9 @@ impl JobSpec {
             // An index is rebuilt when its settings change.
             (JobOutput::Index(_), JobOutput::Index(_)) => None,
             (JobOutput::Transform(_), JobOutput::Transform(_)) => None,
-            (JobOutput::View(_), JobOutput::View(_)) => None,
+            (JobOutput::View(old), JobOutput::View(new)) => {
+                (old.retention_ms != new.retention_ms).then_some("retention")
+            }
             (JobOutput::Cdc(old), JobOutput::Cdc(new)) => old.immutable_difference(new),
             (JobOutput::Pipeline(old), JobOutput::Pipeline(new)) => old.immutable_difference(new),
             _ => Some("kind"),
@@ -460,6 +462,10 @@ pub struct JobStatus {
     /// A view's progress towards a new query or wider types.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebuild: Option<RebuildStatus>,
+    /// A sentence for each part of a view's state that grows for as long as records arrive. Only a
+    /// response has this field.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unbounded_state: Vec<String>,
     /// A capture's progress in its database.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<SourceStatus>,

@@ -63,6 +63,8 @@ pub enum QueryEvent {
     Rows(Vec<Vec<Box<RawValue>>>),
     /// The tag of a completed statement without a result, such as `CREATE MATERIALIZED VIEW`.
     Command(String),
+    /// A remark on a command that has succeeded, before its tag.
+    Warning(String),
     /// The next bytes of the CSV or Parquet format, in standard Base64.
     Data(String),
     /// The statistics so far, sent a few times a second.

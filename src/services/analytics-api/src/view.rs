@@ -14,7 +14,7 @@ pub struct ViewSpec {
     /// The `SELECT` statement.
     pub sql: String,
     /// How far the watermark stays behind the event time of the slowest partition. The default is
-    /// an hour.
+    /// an hour, or 10 seconds with `EMIT ON WINDOW CLOSE`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lateness_ms: Option<u64>,
     /// The time without rows after which the watermark ignores a completely read partition. The
@@ -24,6 +24,14 @@ pub struct ViewSpec {
     /// The topic to which late records are copied, with the headers of dead letters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub late_topic: Option<String>,
+    /// The time without a change after which state that has no watermark expires. By default it
+    /// never does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ttl_ms: Option<u64>,
+    /// The time after which a written row may be deleted from the view's topic. By default rows
+    /// stay.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retention_ms: Option<u64>,
     /// The format of the values in the view's topic.
     #[serde(default, skip_serializing_if = "ViewFormat::is_json")]
     pub format: ViewFormat,

@@ -24,13 +24,15 @@ pub async fn create_state_topic(
     configs: &[(&str, &str)],
 ) -> Result<(), Error> {
     let brokers = client.describe_brokers().await?.brokers.len();
+    let has_policy = configs.iter().any(|(key, _)| *key == "cleanup.policy");
+    let default_policy = (!has_policy).then_some(("cleanup.policy", "compact"));
     let mut topic = NewTopic {
         name: name.to_owned(),
         partitions: Some(1),
         replicas: Some(REPLICAS as i16),
         configs: configs
             .iter()
-            .chain(&[("cleanup.policy", "compact")])
+            .chain(&default_policy)
             .map(|&(key, value)| (key.to_owned(), value.to_owned()))
             .collect(),
     };

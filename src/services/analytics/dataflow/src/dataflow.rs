@@ -367,6 +367,7 @@ impl Dataflow {
         self.last_advance = Some((inputs, policy));
         self.targets = self.watermarks_after(0);
         self.adopt_targets();
+        self.needs_saving |= self.has_work();
     }
 
     /// Returns the conditions of the last [`Dataflow::advance`], as they will be after `delay_us`

@@ -28,6 +28,7 @@
 //! ```
 
 mod changes;
+pub mod closing_index;
 mod compiler;
 mod dataflow;
 mod encoding;

@@ -618,10 +618,9 @@ impl JobRequest {
             ));
         }
         if self.kind.is_processor() {
-            let refreshing = self
-                .runtime
-                .processor_type(self.kind)
-                .refresh(stored.id, &mut job);
+            let processor_type = self.runtime.processor_type(self.kind);
+            job.status.unbounded_state = processor_type.unbounded_state(stored.requested_plan());
+            let refreshing = processor_type.refresh(stored.id, &mut job);
 
             // After a timeout, the response has the stored status.
             let _ = timeout_at(deadline, refreshing).await;

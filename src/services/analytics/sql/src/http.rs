@@ -98,7 +98,8 @@ async fn run_query(
         && let Some(statement) = ViewStatement::parse(&request.sql)?
     {
         let tag = statement.execute(&engine.config.jobs, &caller).await?;
-        return Ok(command_response(tag, has_events));
+        let warnings = statement.warnings(&engine.config.jobs);
+        return Ok(command_response(tag, warnings, has_events));
     }
 
     let content_type = match request.format {
@@ -149,20 +150,20 @@ async fn run_query(
 }
 
 /// Returns the response to a statement that has no rows, with its command tag.
-fn command_response(tag: &str, has_events: bool) -> Response {
-    let events = [
-        QueryEvent::Command(tag.to_owned()),
-        QueryEvent::Done(Default::default()),
-    ];
-    if has_events {
-        (
-            [(header::CONTENT_TYPE, "application/x-ndjson")],
-            events.each_ref().map(event_line).concat(),
-        )
-            .into_response()
-    } else {
-        Json(&events[0]).into_response()
+fn command_response(tag: &str, warnings: Vec<String>, has_events: bool) -> Response {
+    if !has_events {
+        let mut body = serde_json::json!({"command": tag});
+        if !warnings.is_empty() {
+            body["warnings"] = warnings.into();
+        }
+        return Json(body).into_response();
     }
+
+    let mut events = Vec::from_iter(warnings.into_iter().map(QueryEvent::Warning));
+    events.push(QueryEvent::Command(tag.to_owned()));
+    events.push(QueryEvent::Done(Default::default()));
+    let body = Vec::from_iter(events.iter().flat_map(event_line));
+    ([(header::CONTENT_TYPE, "application/x-ndjson")], body).into_response()
 }
 
 /// Parses a JSON request or bare SQL.

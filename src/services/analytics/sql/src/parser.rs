@@ -13,7 +13,7 @@ use datafusion::sql::sqlparser::parser::{Parser, ParserError};
 use datafusion::sql::sqlparser::tokenizer::{Location, Token, TokenWithSpan, Tokenizer};
 
 use crate::error::{ErrorKind, QueryError, QueryResult};
-use crate::streaming::lookup_join;
+use crate::streaming::{emit, lookup_join};
 
 const SQL_BYTES_MAX: usize = 256 << 10;
 const TOKENS_MAX: usize = 20_000;
@@ -93,6 +93,13 @@ fn split_sign(token: TokenWithSpan) -> Vec<TokenWithSpan> {
 
 /// Parses exactly one statement, which must be a query.
 pub(crate) fn parse(sql: &str) -> QueryResult<Statement> {
+    if emit::without_clause(sql).is_some() {
+        return Err(ErrorKind::Unsupported.error(
+            "EMIT ON WINDOW CLOSE can only end a materialized view or a followed query; without \
+             it, an ordinary query returns all windows",
+        ));
+    }
+
     let tokens = Vec::from_iter(tokenize(sql)?.into_iter().flat_map(split_sign));
     let tokens = lookup_join::move_clauses(tokens)?;
 

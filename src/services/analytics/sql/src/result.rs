@@ -66,6 +66,7 @@ impl ResultRows {
         rows_max: Option<u64>,
         on_hold: impl Fn() -> QueryResult<()>,
     ) -> QueryResult<Self> {
+        let sql = &*crate::views::explain::expand(sql, query).await?;
         let catalog = Arc::new(TopicCatalog::new(Arc::clone(query)));
         let attempt = async || {
             // Forget what an earlier attempt has counted.

@@ -191,15 +191,18 @@ fn result(
     let mut html_bytes = 0;
     let mut statistics = None;
     let mut chart = ResultChart::default();
+    let mut warnings = Vec::new();
 
     'events: for event in events.take_while(|_| browser.strong_count() > 0) {
         match event? {
             // A statement without rows, such as `CREATE MATERIALIZED VIEW`, returns only its name.
             QueryEvent::Command(tag) => {
-                return Ok(
-                    html! { p.banner.good { (tag) ": done. See " a href="/views" { "Views" } "." } },
-                );
+                return Ok(html! {
+                    p.banner.good { (tag) ": done. See " a href="/views" { "Views" } "." }
+                    @for warning in &warnings { p.banner { "Warning: " (warning) "." } }
+                });
             }
+            QueryEvent::Warning(warning) => warnings.push(warning),
             QueryEvent::Columns(all) => columns = all,
             QueryEvent::Rows(batch) => {
                 for values in batch {

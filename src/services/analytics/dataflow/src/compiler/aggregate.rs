@@ -84,7 +84,11 @@ impl Compiler<'_> {
             operands.extend(call.aggregate.expressions());
             operands.extend(call.filter.clone());
             operands.extend(call.order_bys.iter().map(|key| key.expr.clone()));
-            calls.push(AggregateCall::new(call, &arrow, input.is_append_only)?);
+
+            // A session that loses all its rows or none needs only its greatest time.
+            let is_session_end = input.moves_whole_sessions && session_time(expr).is_some();
+            let is_append_only = input.is_append_only || is_session_end;
+            calls.push(AggregateCall::new(call, &arrow, is_append_only)?);
         }
         Ok(CompiledCalls { calls, operands })
     }
@@ -98,7 +102,10 @@ impl Compiler<'_> {
             [Expr::GroupingSet(sets)] => self.grouping_sets(aggregate, sets),
             // Without GROUP BY there is one group, even of no rows.
             [] => self.group_by(plan, aggregate, vec![Vec::new()]),
-            _ => self.group_by(plan, aggregate, Vec::new()),
+            _ => match self.try_slices(aggregate)? {
+                Some(output) => Ok(output),
+                None => self.group_by(plan, aggregate, Vec::new()),
+            },
         }
     }
 
@@ -152,7 +159,11 @@ impl Compiler<'_> {
             }
         }
 
-        let content = if groups.is_empty() {
+        let stores_values = !operator.calls.iter().all(AggregateCall::is_mergeable);
+        let content = if groups.is_empty() && stores_values && input.grows {
+            bound = StateBound::Unbounded("group by a window, or use an approx_ function");
+            "the distinct values of its input".to_owned()
+        } else if groups.is_empty() {
             "one group".to_owned()
         } else {
             format!("a group for each {}", patterns::describe(groups))

@@ -13,6 +13,7 @@ mod properties;
 mod result;
 mod scan;
 mod session;
+mod slices;
 mod stateless;
 mod subqueries;
 mod temporal_filter;

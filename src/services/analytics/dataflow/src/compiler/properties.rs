@@ -23,6 +23,8 @@ pub(super) struct Properties {
     pub(super) times: EventTimes,
     /// Whether each step's rows are at or after those of earlier steps, in all of `times`.
     pub(super) is_in_time_order: bool,
+    /// Whether rows are deleted only to move all rows of a session to another start.
+    pub(super) moves_whole_sessions: bool,
     /// The indexes of the topics, if each row follows from one record of a stream.
     pub(super) stream_topics: Option<Vec<usize>>,
 }

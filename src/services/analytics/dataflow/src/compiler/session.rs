@@ -42,6 +42,7 @@ impl Compiler<'_> {
         // keeps its watermark. A session's end changes in old rows too.
         let mut output = Properties {
             grows: input.grows,
+            moves_whole_sessions: input.is_append_only && end_position.is_none(),
             ..Properties::updating(input.keys.clone())
         };
         match (&watermark, end_position) {
@@ -75,7 +76,7 @@ impl Compiler<'_> {
             bounds,
             closes: watermark.is_some(),
             emits_on_close: output.is_append_only,
-            forgets_old_rows: input.is_append_only && end_position.is_none(),
+            forgets_old_rows: output.moves_whole_sessions,
         };
 
         let mut evaluated = operator.partitions.exprs.clone();

@@ -51,15 +51,19 @@ impl<'a> Hop<'a> {
         })
     }
 
-    /// Returns the event time of the windows' starts, if the operator `node` assigns them.
-    pub(super) fn starts(&self, input: &Properties, node: usize) -> Option<EventTime> {
-        let windows = FixedWindows {
+    /// Returns the windows. `node` is the operator that copies the rows, if one does.
+    pub(super) fn windows(&self, node: Option<usize>) -> FixedWindows {
+        FixedWindows {
             slide_us: self.slide_us,
             size_us: self.size_us,
-            node: Some(node),
-        };
+            node,
+        }
+    }
+
+    /// Returns the event time of the starts of [`Hop::windows`].
+    pub(super) fn starts(&self, input: &Properties, node: Option<usize>) -> Option<EventTime> {
         let time = input.times.of(self.time)?;
-        Some(EventTime::Window(Box::new(time), windows))
+        Some(EventTime::Window(Box::new(time), self.windows(node)))
     }
 }
 
@@ -170,7 +174,7 @@ impl Compiler<'_> {
         if let Some(hop) = &hop {
             let rows = self.compile(&hop.projection.input)?;
             input = self.projection(hop.projection, rows.clone())?;
-            if let Some(starts) = hop.starts(&rows, self.next_node()) {
+            if let Some(starts) = hop.starts(&rows, Some(self.next_node())) {
                 let start = Column::from(unnest.schema.qualified_field(column));
                 element_times = EventTimes::column(start, starts);
             }

@@ -54,7 +54,7 @@ pub(crate) struct Aggregate {
 }
 
 /// The aggregated rows of a group. The short names are in every entry.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct GroupState {
     #[serde(rename = "n")]
     pub(crate) rows: i64,

@@ -8,6 +8,7 @@ pub(crate) mod join;
 pub(crate) mod over_window;
 pub(crate) mod pacing;
 pub(crate) mod session;
+pub(crate) mod slices;
 pub(crate) mod source;
 pub(crate) mod stateless;
 mod step;

@@ -134,11 +134,6 @@ impl Step<'_> {
         self.store.put(key, Some(Vec::new()))
     }
 
-    /// Removes a timer, if it is set.
-    pub(crate) fn cancel_timer(&mut self, clock: Clock, time: i64, payload: &[u8]) -> Result<()> {
-        self.store.put(self.keys.timer(clock, time, payload), None)
-    }
-
     /// Removes the earliest due timer, and spends 1. Returns `None` if no timer is due or the
     /// budget is spent.
     pub(crate) fn next_timer(&mut self) -> Result<Option<Timer>> {

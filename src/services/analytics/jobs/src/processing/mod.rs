@@ -59,6 +59,11 @@ pub trait ProcessorType: Send + Sync {
         caller: &Caller,
     ) -> Result<Prepared, JobError>;
 
+    /// Returns [`JobStatus::unbounded_state`] for a job with this [`Prepared::plan`].
+    fn unbounded_state(&self, _plan: &str) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Updates a job's stored status from an external system, for a response. It may be cancelled.
     async fn refresh(&self, _id: Uuid, _job: &mut Job) {}
 

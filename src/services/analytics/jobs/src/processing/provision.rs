@@ -35,6 +35,8 @@ const STATE_CONFIGS: [(&str, &str); 3] = [
     MESSAGE_BYTES,
     ("delete.retention.ms", "86400000"),
 ];
+const SEGMENTS_PER_RETENTION: u64 = 4;
+const SEGMENT_MS_MIN: u64 = 1000;
 /// The time between looks for a new topic, which takes a moment to reach all brokers.
 const PROPAGATION_DELAY: Duration = Duration::from_millis(100);
 const PROPAGATION_POLLS_MAX: usize = 100;
@@ -302,6 +304,34 @@ async fn create_own_topic(
     created_id(client, name).await
 }
 
+/// Creates or adopts the topic with a view's rows, and returns its ID.
+async fn create_view_topic(
+    client: &mut Client<Tokio>,
+    name: &str,
+    retention_ms: Option<u64>,
+) -> Result<Uuid, JobError> {
+    let Some(retention_ms) = retention_ms else {
+        return create_own_topic(client, name, &[SEGMENT_BYTES]).await;
+    };
+    if find(client, name).await?.is_some() {
+        return Err(JobError::Invalid(format!(
+            "topic {name} already exists: delete it, or leave out the view's retention and give \
+             the topic cleanup.policy=compact,delete and a retention.ms"
+        )));
+    }
+
+    // Retention deletes whole segments, so a segment should cover only a part of it.
+    let segment_ms = (retention_ms / SEGMENTS_PER_RETENTION).max(SEGMENT_MS_MIN);
+    let configs = [
+        SEGMENT_BYTES,
+        ("cleanup.policy", "compact,delete"),
+        ("retention.ms", &retention_ms.to_string()),
+        ("retention.bytes", "-1"),
+        ("segment.ms", &segment_ms.to_string()),
+    ];
+    create_own_topic(client, name, &configs).await
+}
+
 /// Creates a pipeline's buffer with as many replicas as its state topic. Returns its ID.
 async fn create_buffer(
     client: &mut Client<Tokio>,
@@ -352,8 +382,8 @@ pub(crate) async fn create_own_topics(
     spec: &JobSpec,
 ) -> Result<BTreeMap<String, Uuid>, JobError> {
     let mut topics = BTreeMap::new();
-    if spec.kind() == JobKind::View {
-        let topic_id = create_own_topic(client, &spec.name, &[SEGMENT_BYTES]).await?;
+    if let JobOutput::View(view) = &spec.output {
+        let topic_id = Box::pin(create_view_topic(client, &spec.name, view.retention_ms)).await?;
         topics.insert(spec.name.clone(), topic_id);
     }
 

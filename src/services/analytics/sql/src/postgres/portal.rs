@@ -195,9 +195,11 @@ impl StatementTask {
     ) -> QueryResult<StatementDescription> {
         let mut types = decode_types(self.type_oids.clone());
 
+        let sql = crate::views::explain::expand(&self.sql, &catalog.query).await?;
+
         // Without values, `decode_parameters` returns a null of each parameter's type.
         let planner =
-            QueryPlanner::new(catalog, &self.sql, &decode_parameters(&types, &[], &[])?).await?;
+            QueryPlanner::new(catalog, &sql, &decode_parameters(&types, &[], &[])?).await?;
 
         // Infer the missing types from a plan in which the parameters stay placeholders. DataFusion
         // cannot plan every valid statement that way. If it fails, the types stay unknown, and the

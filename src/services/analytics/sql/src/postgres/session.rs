@@ -495,7 +495,12 @@ impl<'a> Session<'a> {
                 ));
             }
             Command::ChangeView(statement) => {
-                Box::pin(statement.execute(&self.engine.config.jobs, self.caller)).await?
+                let tag =
+                    Box::pin(statement.execute(&self.engine.config.jobs, self.caller)).await?;
+                for warning in statement.warnings(&self.engine.config.jobs) {
+                    self.warn(warning)?;
+                }
+                tag
             }
             Command::Set(name, value) => {
                 if let Some(warning) = self.settings.set(name, value.as_deref())? {

@@ -7,6 +7,7 @@
 //! `temporal_joins` replaces them in the plan.
 
 mod as_of;
+pub(crate) mod emit;
 pub(crate) mod lookup_join;
 pub(crate) mod table_functions;
 pub(crate) mod temporal_joins;

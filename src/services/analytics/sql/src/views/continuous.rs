@@ -40,6 +40,7 @@ use crate::error::{ErrorKind, QueryError, QueryResult};
 use crate::planner::QueryPlanner;
 use crate::query::QueryContext;
 use crate::sample_dependence::FieldReferences;
+use crate::streaming::emit;
 use crate::tables::{RecordSelection, TopicTable};
 
 const STEP_RECORDS_MAX: usize = 8192;
@@ -52,10 +53,15 @@ pub(super) fn now_us() -> i64 {
 }
 
 pub(super) fn watermark_policy(spec: &ViewSpec) -> WatermarkPolicy {
+    // Lateness only costs state, unless the results wait for it.
+    let default_lateness = match emit::without_clause(&spec.sql) {
+        Some(_) => Duration::from_secs(10),
+        None => Duration::from_hours(1),
+    };
     WatermarkPolicy {
         lateness: spec
             .lateness_ms
-            .map_or(Duration::from_hours(1), Duration::from_millis),
+            .map_or(default_lateness, Duration::from_millis),
         idle_timeout: spec
             .idle_timeout_ms
             .map_or(Duration::from_mins(1), Duration::from_millis),
@@ -180,7 +186,9 @@ impl ContinuousQuery {
     /// Plans a query with the columns that `plan` has for its tables, and compiles it to a dataflow.
     pub(super) async fn compile(plan: &ViewPlan, query: &Arc<QueryContext>) -> QueryResult<Self> {
         let catalog = Arc::new(TopicCatalog::fixed(query, &plan.tables)?);
-        let planner = QueryPlanner::with_known_columns(&catalog, &plan.spec.sql, &[]).await?;
+        let before_emit = emit::without_clause(&plan.spec.sql);
+        let sql = before_emit.unwrap_or(&plan.spec.sql);
+        let planner = QueryPlanner::with_known_columns(&catalog, sql, &[]).await?;
         if !planner.is_select() {
             return Err(
                 ErrorKind::Unsupported.error("a continuous query must be a SELECT from topics")
@@ -203,8 +211,11 @@ impl ContinuousQuery {
                 properties,
                 source,
                 guard: corrections::guard,
-                ttl_us: None,
-                emits_on_close: false,
+                ttl_us: plan
+                    .spec
+                    .ttl_ms
+                    .map(|ttl_ms| ttl_ms.cast_signed().saturating_mul(1000)),
+                emits_on_close: before_emit.is_some(),
             },
         )?;
 

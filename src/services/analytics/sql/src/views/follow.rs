@@ -76,6 +76,7 @@ pub(crate) async fn write_changes(
         sql: request.sql.clone(),
         ..ViewSpec::default()
     };
+    let policy = watermark_policy(&spec);
     let mut plan = Box::pin(ViewPlan::infer(spec, query)).await?;
     let mut continuous = Box::pin(ContinuousQuery::compile(&plan, query)).await?;
     let mut inputs = Inputs::connect(&query.kafka).await?;
@@ -127,7 +128,7 @@ pub(crate) async fn write_changes(
 
         // Finish what the records have left to do, and then what the passing of time has.
         finish_work(&mut continuous, &mut store, &mut writer)?;
-        continuous.advance(&mut inputs, watermark_policy(&ViewSpec::default()));
+        continuous.advance(&mut inputs, policy);
         finish_work(&mut continuous, &mut store, &mut writer)?;
         store.commit()?;
 
@@ -267,7 +268,7 @@ fn process_records(
                 continue;
             }
             Processed::Rejected(reason) => reason,
-            Processed::Late => "it is more than an hour late".to_owned(),
+            Processed::Late => "it is late: its window has closed".to_owned(),
         };
 
         reject(query, input, first, &reason)?;

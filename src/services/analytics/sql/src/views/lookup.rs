@@ -4,6 +4,8 @@
 //! The store has each current row as JSON, under the byte [`ROW`] followed by the row's encoded key
 //! columns. [`Lookup::respond`] casts each requested key to the types of the key columns, encodes
 //! it in the same way, and reads the row from a snapshot of the committed state.
+//!
+//! Final rows are not in the store. A lookup that may concern one is [`DECLINED`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +14,7 @@ use datafusion::arrow::compute::kernels::cast_utils::string_to_datetime;
 use datafusion::arrow::datatypes::{DataType, Field, Schema, SchemaRef};
 use serde_json::value::RawValue;
 use tailwater_analytics_api::LookupRequest;
-use tailwater_dataflow::{Namespace, RowCodec, StateReader};
+use tailwater_dataflow::{Changes, Namespace, RowCodec, StateReader, closing_index};
 use tailwater_service::now_ms;
 
 use super::StoredTable;
@@ -23,6 +25,8 @@ use crate::streaming::table_functions::comma_separated;
 
 const KEYS_MAX: usize = 1000;
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
+/// The response to a lookup that must read the view's topic.
+pub(super) const DECLINED: &str = "null";
 
 pub(super) struct Lookup {
     columns: SchemaRef,
@@ -30,6 +34,10 @@ pub(super) struct Lookup {
     key: Option<KeyColumns>,
     state: StateReader,
     namespace: Namespace,
+    /// The position in the key of the column by which rows become final, if the key has it.
+    closing_part: Option<usize>,
+    /// Whether all rows are final, so that the store has none.
+    emits_on_close: bool,
 }
 
 /// The key columns of a view, and the codec that turns their values into a key of the store.
@@ -46,6 +54,10 @@ struct Freshness<'a> {
 
 fn invalid(reason: impl ToString) -> QueryError {
     ErrorKind::InvalidValue.error(reason)
+}
+
+fn parse_request(request: &str) -> QueryResult<LookupRequest> {
+    serde_json::from_str(request).map_err(|error| invalid(format!("invalid lookup: {error}")))
 }
 
 /// Returns a key's value for each of the key `columns`. A key is an object with the columns' names,
@@ -122,6 +134,9 @@ impl Lookup {
             key,
             state,
             namespace,
+            closing_part: (table.key.iter().flatten())
+                .position(|column| Some(*column) == table.closing_column),
+            emits_on_close: table.emits_on_close,
         })
     }
 
@@ -143,10 +158,8 @@ impl Lookup {
         }
     }
 
-    /// Returns the rows for a [`LookupRequest`] as a JSON array.
-    pub(super) fn respond(&self, request: &str) -> QueryResult<String> {
-        let request: LookupRequest = serde_json::from_str(request)
-            .map_err(|error| invalid(format!("invalid lookup: {error}")))?;
+    /// Returns a request's keys, with a column for each key column, and in their encoded form.
+    fn keys(&self, request: &LookupRequest) -> QueryResult<(Changes, Vec<Vec<u8>>)> {
         let KeyColumns { columns, codec } = self.key.as_ref().ok_or_else(|| {
             invalid(
                 "the view has no key: select all columns of its GROUP BY, or _key from latest() \
@@ -172,6 +185,26 @@ impl Lookup {
             arrays.push(Value::to_array(&values, column.data_type())?);
         }
 
+        let encoded = codec.encode(&arrays)?;
+        let encoded = (0..keys.len()).map(|index| encoded.get(index).to_vec());
+        let rows = Changes::new(&Arc::new(columns.clone()), &arrays, vec![1; keys.len()])?;
+        Ok((rows, encoded.collect()))
+    }
+
+    /// Returns the encoded keys of a [`LookupRequest`].
+    pub(super) fn encoded_keys(&self, request: &str) -> QueryResult<Vec<Vec<u8>>> {
+        Ok(self.keys(&parse_request(request)?)?.1)
+    }
+
+    /// Returns the rows for a [`LookupRequest`] as a JSON array, or [`DECLINED`].
+    pub(super) fn respond(&self, request: &str) -> QueryResult<String> {
+        let request = parse_request(request)?;
+        let (keys, encoded) = self.keys(&request)?;
+        let times = match self.closing_part {
+            Some(part) => closing_index::times(&keys, part)?,
+            None => vec![None; encoded.len()],
+        };
+
         let mut freshness = None;
         if let Some(age_ms) = request.max_age_ms {
             freshness = Some(Freshness {
@@ -186,11 +219,18 @@ impl Lookup {
         };
 
         // Read all rows from one snapshot. A row that is missing or too old is null.
-        let encoded = codec.encode(&arrays)?;
         let snapshot = self.state.snapshot();
+        let read = |key: &[u8]| snapshot.get(self.namespace, key);
+        let forgotten_us = read(closing_index::FORGOTTEN_KEY)?
+            .and_then(|bytes| Some(i64::from_be_bytes(bytes.try_into().ok()?)));
         let mut rows = String::new();
-        for index in 0..keys.len() {
-            let stored = snapshot.get(self.namespace, &[&[ROW], encoded.get(index)].concat())?;
+        for (index, key) in encoded.iter().enumerate() {
+            let stored = read(&[&[ROW], &key[..]].concat())?;
+            let may_be_forgotten = forgotten_us.is_some() && times[index] <= forgotten_us;
+            if stored.is_none() && (self.emits_on_close || may_be_forgotten) {
+                return Ok(DECLINED.to_owned());
+            }
+
             let row = stored
                 .as_deref()
                 .map(|stored| StoredRow::parse(stored).value)

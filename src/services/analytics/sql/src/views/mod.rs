@@ -14,6 +14,8 @@ mod avro;
 mod cache;
 mod change;
 mod continuous;
+pub(crate) mod explain;
+pub(crate) mod final_lookup;
 pub(crate) mod flink;
 pub(crate) mod follow;
 mod lookup;

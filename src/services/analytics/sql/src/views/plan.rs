@@ -6,6 +6,7 @@
 //! with these columns, which [widen](StoredTable::widened) when a record needs that.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -15,7 +16,7 @@ use datafusion::arrow::ipc::root_as_schema;
 use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::{ViewFormat, ViewSpec};
 use tailwater_client::Record;
-use tailwater_dataflow::TopicRoles;
+use tailwater_dataflow::{Dataflow, TopicRoles};
 use tailwater_schema::{RegistryClient, ValueType};
 use tailwater_table::{TableSchema, TopicTypes};
 
@@ -26,10 +27,12 @@ use crate::catalog::TopicCatalog;
 use crate::error::{ErrorKind, QueryResult};
 use crate::formats::{describe_columns, type_name};
 use crate::query::QueryContext;
+use crate::streaming::emit;
 use crate::tables::TopicTable;
 
 /// The size limit of a plan, which must fit into a record of the jobs topic.
 const PLAN_BYTES_MAX: usize = 512 << 10;
+const EXPIRY_RANGE_MS: RangeInclusive<u64> = 1000..=100 * 366 * 86_400_000;
 
 /// The columns of a topic or a view.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -259,14 +262,45 @@ pub(crate) struct ViewPlan {
     /// The inputs whose tombstones delete rows.
     pub(super) latest_topics: BTreeSet<String>,
     pub(super) result: StoredTable,
+    /// A sentence for each part of the state that grows for as long as records arrive.
+    #[serde(default)]
+    pub(super) unbounded_state: Vec<String>,
+}
+
+/// Returns the `unbounded_state` of a stored plan, without decoding the rest.
+pub(super) fn unbounded_state(plan: &str) -> Vec<String> {
+    #[derive(Default, Deserialize)]
+    struct Part {
+        unbounded_state: Vec<String>,
+    }
+    let part: Part = serde_json::from_str(plan).unwrap_or_default();
+    part.unbounded_state
+}
+
+/// Checks that a view's `ttl` and `retention` can be honoured.
+fn check_expiry(spec: &ViewSpec, dataflow: &Dataflow) -> QueryResult<()> {
+    for (name, value) in [("ttl", spec.ttl_ms), ("retention", spec.retention_ms)] {
+        if value.is_some_and(|length_ms| !EXPIRY_RANGE_MS.contains(&length_ms)) {
+            let reason = format!("{name} must be between a second and 100 years");
+            return Err(ErrorKind::InvalidValue.error(reason));
+        }
+    }
+
+    let are_rows_final = dataflow.is_append_only || dataflow.closing_column.is_some();
+    if spec.retention_ms.is_some() && !are_rows_final {
+        return Err(ErrorKind::Unsupported.error(
+            "retention would delete rows that are still current, because this view's rows never \
+             become final; group by a window and select its bounds, or use ttl",
+        ));
+    }
+    Ok(())
 }
 
 impl ViewPlan {
     /// Infers the columns of a query's tables. The plan has no `inputs` and no `result` yet.
     pub(super) async fn infer(spec: ViewSpec, query: &Arc<QueryContext>) -> QueryResult<Self> {
-        let sql = &spec.sql;
-
         // Plan it as a one-off query, which loads its tables into the catalog.
+        let sql = emit::without_clause(&spec.sql).unwrap_or(&spec.sql);
         let catalog = Arc::new(TopicCatalog::new(Arc::clone(query)));
         let planned = catalog
             .retry_with_wider_types(async || {
@@ -324,6 +358,9 @@ impl ViewPlan {
             is_switching: self.result.is_switching,
             ..StoredTable::of_result(&compiled)?
         };
+
+        check_expiry(&self.spec, dataflow)?;
+        self.unbounded_state = dataflow.unbounded_state();
 
         if self.spec.format == ViewFormat::Avro {
             if query.registry.is_none() {

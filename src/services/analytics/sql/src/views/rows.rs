@@ -9,8 +9,9 @@
 //! A *step* is the processing of one batch of input records, and the *store* is the view's local
 //! key-value state. [`RowWriter::write`] applies a step's changes to the store, where they can be
 //! undone if the step fails. Before each commit, [`RowWriter::flush`] derives the records from the
-//! store's difference to the last commit. Only the rows with a sequence number become records at
-//! once.
+//! store's difference to the last commit. Only the rows that are final from the start become records
+//! at once: those with a sequence number, and those of `EMIT ON WINDOW CLOSE`. Other rows with an
+//! event time leave the store when they become final, and get no tombstone for it.
 //!
 //! The 0 in each call of `outputs.push` is a partition for records without a key. It has no effect,
 //! because these records all have keys.
@@ -23,7 +24,7 @@ use datafusion::arrow::array::{ArrayRef, AsArray as _, RecordBatch, StringArray,
 use datafusion::arrow::datatypes::SchemaRef;
 use ring::digest::{SHA256, digest};
 use tailwater_client::Record;
-use tailwater_dataflow::{Changes, DataflowError, Result, RowCodec, StateStore};
+use tailwater_dataflow::{Changes, DataflowError, Result, RowCodec, StateStore, closing_index};
 use tailwater_jobs::Outputs;
 
 use super::StoredTable;
@@ -52,6 +53,8 @@ pub(super) struct RowWriter {
     codec: RowCodec,
     key: Option<ViewKey>,
     is_append_only: bool,
+    emits_on_close: bool,
+    closing_column: Option<usize>,
     /// The rows whose counts have changed since the last commit.
     by_hash: HashMap<u128, Bytes>,
     buffered_bytes: usize,
@@ -82,7 +85,7 @@ impl<'a> StoredRow<'a> {
 }
 
 /// Encodes each row as a JSON object.
-fn objects(rows: RecordBatch) -> Result<StringArray> {
+pub(super) fn objects(rows: RecordBatch) -> Result<StringArray> {
     let structs: ArrayRef = Arc::new(StructArray::from(rows));
     Ok(to_json_text(&structs)?.as_string().clone())
 }
@@ -125,6 +128,8 @@ impl RowWriter {
             schema,
             key,
             is_append_only: table.is_append_only,
+            emits_on_close: table.emits_on_close,
+            closing_column: table.closing_column,
             by_hash: HashMap::new(),
             buffered_bytes: 0,
         })
@@ -176,8 +181,12 @@ impl RowWriter {
         outputs: &mut Outputs,
     ) -> Result<()> {
         // Convert the rows to the view's stored types.
-        let Changes { rows, weights } =
-            Changes::new(&self.schema, changes.rows.columns(), changes.weights)?;
+        let changes = Changes::new(&self.schema, changes.rows.columns(), changes.weights)?;
+        let times = match self.closing_column {
+            Some(column) => closing_index::times(&changes, column)?,
+            None => vec![None; changes.weights.len()],
+        };
+        let Changes { rows, weights } = changes;
         let values = objects(rows.clone())?;
 
         // With key columns, the store has the current row of each key.
@@ -185,7 +194,17 @@ impl RowWriter {
             let keys = rows.project(columns)?;
             let encoded = codec.encode(keys.columns())?;
             let keys = objects(keys)?;
-            self.check(Some(&keys), &values, &weights, outputs)?;
+            let bytes = self.check(Some(&keys), &values, &weights, outputs)?;
+
+            // Write closed windows in their order, on which other views rely.
+            if self.emits_on_close {
+                self.buffered_bytes += bytes;
+                for (key, value) in keys.iter().flatten().zip(values.iter().flatten()) {
+                    let value = Some(value.to_owned().into());
+                    outputs.push(&self.topic, 0, record(key.to_owned(), value));
+                }
+                return Ok(());
+            }
 
             // Sum the weights of equal rows, and keep the index of one of them.
             let mut net = HashMap::new();
@@ -200,10 +219,21 @@ impl RowWriter {
             // rows with the same key, and the inserted row must remain.
             let mut net = Vec::from_iter(net.into_values().filter(|(weight, _)| *weight != 0));
             net.sort_unstable();
+            let mut indexed = HashMap::<_, i64>::new();
             for (weight, row) in net {
+                if let Some(time) = times[row] {
+                    *indexed.entry((time, encoded.get(row))).or_default() += weight;
+                }
                 let stored =
                     (weight > 0).then(|| [keys.value(row), values.value(row)].join("\n").into());
                 store.put([&[ROW], encoded.get(row)].concat(), stored)?;
+            }
+
+            // An update that keeps a row's time leaves the index as it is.
+            for ((time, key), weight) in indexed {
+                if weight != 0 {
+                    closing_index::track(store, time, &[&[ROW], key].concat(), weight > 0)?;
+                }
             }
             return Ok(());
         }
@@ -212,7 +242,7 @@ impl RowWriter {
         if self.is_append_only {
             self.append_rows(store, &values, &weights, outputs)
         } else {
-            self.count_rows(store, &rows, &values, &weights)
+            self.count_rows(store, &rows, &values, &weights, &times)
         }
     }
 
@@ -246,6 +276,7 @@ impl RowWriter {
         rows: &RecordBatch,
         values: &StringArray,
         weights: &[i64],
+        times: &[Option<i64>],
     ) -> Result<()> {
         let encoded = self.codec.encode(rows.columns())?;
         for (row, weight) in weights.iter().enumerate() {
@@ -254,14 +285,24 @@ impl RowWriter {
                 .as_ref()
                 .first_chunk()
                 .expect("SHA-256 has 32 bytes");
-            add_to_counter(store, [&[COUNT], &hash[..]].concat(), *weight)?;
+            let key = [&[COUNT], &hash[..]].concat();
+            let copies = add_to_counter(store, key.clone(), *weight)? + weight;
+            if let Some(time) = times[row] {
+                closing_index::track(store, time, &key, copies != 0)?;
+            }
             self.by_hash.insert(u128::from_be_bytes(hash), value);
         }
         Ok(())
     }
 
-    /// Adds the records for the rows that have changed since the last commit.
-    pub(super) fn flush(&mut self, store: &StateStore, outputs: &mut Outputs) -> Result<()> {
+    /// Adds the records for the rows that have changed since the last commit, and then removes from
+    /// the store the rows whose time is before `final_before_us`. A commit must follow.
+    pub(super) fn flush(
+        &mut self,
+        store: &mut StateStore,
+        final_before_us: i64,
+        outputs: &mut Outputs,
+    ) -> Result<()> {
         for (key, new) in store
             .pending()
             .filter(|(key, _)| matches!(key[0], ROW | COUNT))
@@ -293,6 +334,10 @@ impl RowWriter {
                 let value = new.is_some().then(|| row.value.to_vec().into());
                 outputs.push(&self.topic, 0, record(row.key.to_vec(), value));
             }
+        }
+
+        if self.closing_column.is_some() {
+            closing_index::forget(store, final_before_us)?;
         }
 
         self.by_hash = HashMap::new();

@@ -24,6 +24,9 @@ use tailwater_security::Operation;
 use tailwater_service::{Budget, Caller, ServiceError, reserve_memory, with_permit};
 use uuid::Uuid;
 
+use super::final_lookup::FinalLookup;
+use super::lookup::DECLINED;
+use super::plan::unbounded_state;
 use super::{StoredTable, ViewPlan, settings};
 use crate::engine::QueryEngine;
 use crate::error::{ErrorKind, QueryResult};
@@ -51,17 +54,22 @@ impl ProcessorType for Views {
         Duration::from_mins(5)
     }
 
+    fn unbounded_state(&self, plan: &str) -> Vec<String> {
+        unbounded_state(plan)
+    }
+
     async fn prepare(
         &self,
         spec: &mut JobSpec,
         old: Option<&JobSpec>,
         caller: &Caller,
     ) -> Result<Prepared, JobError> {
-        // Only a new query or a new format can be invalid.
+        // Only a new query, format or TTL can be invalid.
         let wanted = settings(spec).clone();
         if let Some(old) = old {
             spec.topic.clone_from(&old.topic);
-            if (&wanted.sql, wanted.format) == (&settings(old).sql, settings(old).format) {
+            let old = settings(old);
+            if wanted.sql == old.sql && wanted.format == old.format && wanted.ttl_ms == old.ttl_ms {
                 return Ok(Prepared::default());
             }
         }
@@ -284,11 +292,17 @@ async fn lookup(
     };
     let permit = budget.acquire(&principal, 1).await;
     let body = if placed.is_local {
-        format!(
-            "{{\"rows\":{},\"lag\":{}}}",
-            config.jobs.call(&placed, request).await?,
-            placed.job.status.lag()
-        )
+        let mut rows = config.jobs.call(&placed, request.clone()).await?;
+        if rows == DECLINED {
+            let lookup = FinalLookup {
+                view: name,
+                table: ViewPlan::parse(&placed.plan)?.result,
+                request,
+            };
+            let task = Task::LookUpFinalRows(lookup.into());
+            rows = views.engine.run(caller, task).await?;
+        }
+        format!("{{\"rows\":{rows},\"lag\":{}}}", placed.job.status.lag())
     } else {
         let request: LookupRequest = serde_json::from_str(&request)
             .map_err(|error| JobError::Invalid(format!("invalid lookup: {error}")))?;

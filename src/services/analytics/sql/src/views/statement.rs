@@ -4,16 +4,20 @@
 //! It recognizes them from their tokens, and keeps the view's query as text. Parsing that query is
 //! left to a worker process, so that hostile SQL cannot crash the service.
 
-use datafusion::sql::sqlparser::tokenizer::{Location, Token};
+use datafusion::sql::sqlparser::tokenizer::Token;
 use serde_json::json;
 use tailwater_analytics_api::{JobKind, JobSettings, JobSpec};
 use tailwater_jobs::{JobDirectory, JobError};
 use tailwater_service::Caller;
 
+use super::plan::unbounded_state;
 use crate::dialect::Interval;
 use crate::error::{ErrorKind, QueryError, QueryResult};
 use crate::parser::{is_whitespace, significant_words, tokenize};
+use crate::streaming::emit::offset_of;
 
+/// The options whose values are intervals.
+const INTERVAL_OPTIONS: [&str; 4] = ["lateness", "idle_timeout", "ttl", "retention"];
 /// The options whose values are passed to the job as they are.
 const TEXT_OPTIONS: [&str; 5] = [
     "late_topic",
@@ -28,7 +32,7 @@ const TEXT_OPTIONS: [&str; 5] = [
 pub(crate) struct ViewStatement {
     name: String,
     /// `None` to drop the view.
-    created: Option<Box<JobSpec>>,
+    pub(super) created: Option<Box<JobSpec>>,
     /// Whether it has `IF [NOT] EXISTS`.
     is_conditional: bool,
     /// Whether it has `OR REPLACE`.
@@ -47,8 +51,9 @@ fn options(words: &[&str]) -> QueryResult<JobSettings> {
     let mut settings = JobSettings::new();
     for option in words.split(|word| *word == ",") {
         let (name, value) = match *option {
-            [name @ ("lateness" | "idle_timeout"), "=", value]
-            | [name @ ("lateness" | "idle_timeout"), "=", "interval", value] => {
+            [name, "=", value] | [name, "=", "interval", value]
+                if INTERVAL_OPTIONS.contains(&name) =>
+            {
                 (format!("{name}_ms"), json!(interval_ms(name, value)?))
             }
             [name @ "start_over", "=", value @ ("true" | "false")] => {
@@ -61,8 +66,9 @@ fn options(words: &[&str]) -> QueryResult<JobSettings> {
             [name, "=", value] if TEXT_OPTIONS.contains(&name) => (name.to_owned(), json!(value)),
             _ => {
                 return Err(ErrorKind::Syntax.error(
-                    "expected option = 'value', with lateness, idle_timeout, late_topic, format, start, \
-                     start_over, on_error, dead_letter_topic or credentials_secret",
+                    "expected option = 'value', with lateness, idle_timeout, ttl, retention, \
+                     late_topic, format, start, start_over, on_error, dead_letter_topic or \
+                     credentials_secret",
                 ));
             }
         };
@@ -85,15 +91,6 @@ fn interval_ms(name: &str, value: &str) -> QueryResult<u64> {
     length_ms.ok_or_else(|| {
         ErrorKind::Syntax.error(format!("{name} needs an interval, such as '5 minutes'"))
     })
-}
-
-/// Returns the text from a token's position to the end.
-fn text_from(sql: &str, start: Location) -> String {
-    sql.split_inclusive('\n')
-        .skip(start.line as usize - 1)
-        .flat_map(str::chars)
-        .skip(start.column as usize - 1)
-        .collect()
 }
 
 impl ViewStatement {
@@ -173,7 +170,7 @@ impl ViewStatement {
         // Take the query from the original text, because the words have lost their quotes and
         // capitals.
         let first_token = tokens.get(tokens.len() - query.len()).ok_or_else(usage)?;
-        let text = text_from(sql, first_token.span.start);
+        let text = &sql[offset_of(sql, first_token.span.start)..];
         settings.insert(
             "sql".to_owned(),
             json!(text.trim_end().trim_end_matches(';')),
@@ -187,6 +184,19 @@ impl ViewStatement {
             is_conditional,
             replaces,
         }))
+    }
+
+    /// Returns the warnings about the view that the statement has created.
+    pub(crate) fn warnings(&self, jobs: &JobDirectory) -> Vec<String> {
+        let name = &self.name;
+        let mut views = jobs.jobs(JobKind::View).into_iter();
+        let Some(view) = views.find(|view| self.created.is_some() && view.job.spec.name == *name)
+        else {
+            return Vec::new();
+        };
+
+        let states = unbounded_state(&view.requested_plan).into_iter();
+        Vec::from_iter(states.map(|state| format!("{name} has unbounded state: {state}")))
     }
 
     /// Executes the statement, and returns PostgreSQL's command tag.

@@ -202,7 +202,8 @@ impl Version {
     pub(super) fn flush(&mut self, store: &mut StateStore) -> Result<Vec<Record>, JobError> {
         let flushed = store.within(self.definition.namespace, |store| {
             self.query.dataflow.save(store)?;
-            self.rows.flush(store, &mut self.records)
+            let final_before_us = self.query.dataflow.final_before_us();
+            self.rows.flush(store, final_before_us, &mut self.records)
         });
         flushed.map_err(failed)?;
 

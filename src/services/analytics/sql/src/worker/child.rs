@@ -123,6 +123,7 @@ async fn run_task(task: Task, query: &Arc<QueryContext>) -> QueryResult<()> {
             view,
             table,
         } => Box::pin(views::check_dependant(&view, *table, *dependant, query)).await,
+        Task::LookUpFinalRows(lookup) => Box::pin(lookup.write_rows(query)).await,
         Task::ExportView(spec, plan) => {
             Box::pin(views::flink::write_statements(&spec, &plan, query)).await
         }

@@ -15,6 +15,7 @@ use tailwater_source::{Record, ScoredRecord};
 use crate::error::QueryResult;
 use crate::postgres::StatementTask;
 use crate::type_cache::EncodedTypes;
+use crate::views::final_lookup::FinalLookup;
 use crate::views::{StoredTable, ViewPlan};
 
 /// The work of one worker.
@@ -37,6 +38,8 @@ pub(crate) enum Task {
         view: String,
         table: Box<StoredTable>,
     },
+    /// Outputs the rows of a lookup, as the text of a JSON array.
+    LookUpFinalRows(Box<FinalLookup>),
     /// Outputs the Flink statements of a view.
     ExportView(Box<JobSpec>, Box<ViewPlan>),
 }

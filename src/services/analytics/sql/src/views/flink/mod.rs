@@ -26,6 +26,7 @@ use super::{StoredTable, ViewPlan, settings};
 use crate::error::{ErrorKind, QueryResult};
 use crate::formats::type_name;
 use crate::query::QueryContext;
+use crate::streaming::emit;
 use crate::streaming::table_functions::comma_separated;
 
 /// The column that holds a record's key in the topic of a view.
@@ -337,6 +338,12 @@ pub(crate) async fn write_statements(
     query: &Arc<QueryContext>,
 ) -> QueryResult<()> {
     let view = settings(spec);
+    if emit::without_clause(&view.sql).is_some() || view.ttl_ms.is_some() {
+        return Err(ErrorKind::Unsupported.error(
+            "a view with EMIT ON WINDOW CLOSE or a ttl cannot be exported, because Flink closes \
+             windows and expires state by other rules; export the view without them",
+        ));
+    }
 
     // Collect the names of all columns, which the translation must tell apart from aliases.
     let mut names = BTreeSet::from(["window_start", "window_end"].map(str::to_owned));
