@@ -43,7 +43,7 @@ pub(crate) async fn expand<'a>(
     let Some(spec) = explained_view(sql)? else {
         return Ok(Cow::Borrowed(sql));
     };
-    let mut plan = Box::pin(ViewPlan::infer(spec, query)).await?;
+    let mut plan = Box::pin(ViewPlan::infer(spec, None, query)).await?;
     let compiled = Box::pin(plan.compile(query)).await?;
 
     let lines = compiled.dataflow.explain().into_iter();

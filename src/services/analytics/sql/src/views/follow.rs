@@ -77,7 +77,7 @@ pub(crate) async fn write_changes(
         ..ViewSpec::default()
     };
     let policy = watermark_policy(&spec);
-    let mut plan = Box::pin(ViewPlan::infer(spec, query)).await?;
+    let mut plan = Box::pin(ViewPlan::infer(spec, None, query)).await?;
     let mut continuous = Box::pin(ContinuousQuery::compile(&plan, query)).await?;
     let mut inputs = Inputs::connect(&query.kafka).await?;
     inputs.set_tables(continuous.dataflow.roles.tables.clone());

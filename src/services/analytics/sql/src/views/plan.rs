@@ -109,15 +109,30 @@ impl StoredTable {
     ) -> QueryResult<Option<Self>> {
         let mut types = self.types();
         types.observe(registry, std::slice::from_ref(record))?;
+        Ok(self.with_types(types))
+    }
 
+    /// Returns a topic's table with columns that also hold the types of `earlier`, or `None` if they
+    /// are the same.
+    fn merged_with(&self, earlier: &Self) -> Option<Self> {
+        if self.is_view || self.is_unstructured || earlier.is_unstructured {
+            return None;
+        }
+
+        let mut types = earlier.types();
+        types.merge(self.declared.clone(), self.inferred.clone());
+        self.with_types(types)
+    }
+
+    fn with_types(&self, types: TopicTypes) -> Option<Self> {
         let schema = encode(TableSchema::for_query(&types).arrow());
-        Ok((schema != self.schema).then(|| Self {
+        (schema != self.schema).then(|| Self {
             schema,
             has_value_schema: types.declared != ValueType::Null,
             declared: types.declared,
             inferred: types.inferred,
             ..self.clone()
-        }))
+        })
     }
 
     /// Returns whether these columns can read the rows that a view has written with `old`.
@@ -298,7 +313,14 @@ fn check_expiry(spec: &ViewSpec, dataflow: &Dataflow) -> QueryResult<()> {
 
 impl ViewPlan {
     /// Infers the columns of a query's tables. The plan has no `inputs` and no `result` yet.
-    pub(super) async fn infer(spec: ViewSpec, query: &Arc<QueryContext>) -> QueryResult<Self> {
+    ///
+    /// `earlier` is the plan that a view has had so far. Its types count too, because retention may
+    /// have deleted the records that have shown them.
+    pub(super) async fn infer(
+        spec: ViewSpec,
+        earlier: Option<&Self>,
+        query: &Arc<QueryContext>,
+    ) -> QueryResult<Self> {
         // Plan it as a one-off query, which loads its tables into the catalog.
         let sql = emit::without_clause(&spec.sql).unwrap_or(&spec.sql);
         let catalog = Arc::new(TopicCatalog::new(Arc::clone(query)));
@@ -313,7 +335,28 @@ impl ViewPlan {
 
         // Widening a type later can take a rebuild, so read more than the usual sample now.
         let tables = catalog.examine_all().await?;
-        if let Err(mut error) = planned {
+        let mut stored = BTreeMap::new();
+        let mut has_other_columns = false;
+        for table in &tables {
+            let name = &*table.topic.name;
+            let mut current = StoredTable::of(table);
+            if let Some(known) = earlier.and_then(|plan| plan.tables.get(name))
+                && let Some(merged) = current.merged_with(known)
+            {
+                current = merged;
+                has_other_columns = true;
+            }
+            stored.insert(name.to_owned(), current);
+        }
+
+        // With other columns, only compiling the plan shows whether the query is valid.
+        if let Err(mut error) = planned
+            && !(has_other_columns
+                && matches!(
+                    error.kind,
+                    ErrorKind::UnknownColumn | ErrorKind::InvalidQuery
+                ))
+        {
             if error.kind == ErrorKind::UnknownColumn
                 && let Some(empty) = tables
                     .iter()
@@ -328,11 +371,10 @@ impl ViewPlan {
             return Err(error);
         }
 
-        let stored = |table: &TopicTable| (table.topic.name.to_string(), StoredTable::of(table));
         Ok(Self {
             spec,
             user: query.user.clone(),
-            tables: tables.iter().map(stored).collect(),
+            tables: stored,
             ..Self::default()
         })
     }
@@ -390,8 +432,12 @@ impl ViewPlan {
 }
 
 /// Outputs the plan of a view's new query, in a worker.
-pub(crate) async fn write_plan(spec: ViewSpec, query: &Arc<QueryContext>) -> QueryResult<()> {
-    let mut plan = Box::pin(ViewPlan::infer(spec, query)).await?;
+pub(crate) async fn write_plan(
+    spec: ViewSpec,
+    earlier: Option<&ViewPlan>,
+    query: &Arc<QueryContext>,
+) -> QueryResult<()> {
+    let mut plan = Box::pin(ViewPlan::infer(spec, earlier, query)).await?;
     Box::pin(plan.compile(query)).await?;
     query.service.output(plan)
 }

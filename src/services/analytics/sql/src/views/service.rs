@@ -74,17 +74,23 @@ impl ProcessorType for Views {
             }
         }
 
-        let plan: ViewPlan = self
-            .engine
-            .run(caller.clone(), Task::PlanView(wanted))
-            .await?;
-        let mut topics = plan.inputs.clone();
+        let mut existing = None;
+        let mut earlier = None;
         if old.is_some() {
-            let jobs = &self.engine.config.jobs;
+            let found = find(&self.engine.config.jobs, |view| {
+                view.job.spec.name == spec.name
+            })
+            .await?;
             let missing = || JobError::NotFound(format!("view {} does not exist", spec.name));
-            let view = find(jobs, |view| view.job.spec.name == spec.name)
-                .await?
-                .ok_or_else(missing)?;
+            let view = found.ok_or_else(missing)?;
+            earlier = Some(ViewPlan::parse(&view.plan)?.into());
+            existing = Some(view);
+        }
+
+        let task = Task::PlanView(wanted, earlier);
+        let plan: ViewPlan = self.engine.run(caller.clone(), task).await?;
+        let mut topics = plan.inputs.clone();
+        if let Some(view) = existing {
             self.check_dependants(&view, &plan, caller).await?;
 
             // The view keeps running with the previous query, which it may just be switching to.

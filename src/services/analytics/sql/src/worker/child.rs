@@ -117,7 +117,9 @@ fn run_query(task: Task, query: &Arc<QueryContext>) -> io::Result<()> {
 
 async fn run_task(task: Task, query: &Arc<QueryContext>) -> QueryResult<()> {
     match task {
-        Task::PlanView(spec) => Box::pin(views::plan::write_plan(spec, query)).await,
+        Task::PlanView(spec, earlier) => {
+            Box::pin(views::plan::write_plan(spec, earlier.as_deref(), query)).await
+        }
         Task::CheckDependant {
             dependant,
             view,

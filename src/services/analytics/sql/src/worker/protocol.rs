@@ -29,8 +29,8 @@ pub(crate) enum Task {
     DescribeStatement(StatementTask),
     /// Outputs `ResultPart`s.
     ExecuteStatement(StatementTask),
-    /// Outputs the `ViewPlan` of a query.
-    PlanView(ViewSpec),
+    /// Outputs the `ViewPlan` of a query, which may replace a view's earlier plan.
+    PlanView(ViewSpec, Option<Box<ViewPlan>>),
     /// Outputs nothing, and fails if a view with this plan could not read the named view once that
     /// has these columns.
     CheckDependant {
