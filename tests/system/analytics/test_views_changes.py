@@ -104,8 +104,12 @@ def test_drifting_types_equal_batch_results_through_kills(broker, service, views
 
     for name, template in created.items():
         assert views.caught_up(name)["records_rejected"] == 0
+        # A row that was written before o gained m lacks that member in the topic.
+        written = [
+            [cell | {"m": cell.get("m")} if type(cell) is dict else cell for cell in row] for row in views.rows(name)
+        ]
         rows = queries.rows(f"SELECT * FROM {name}")
-        assert canonical(rows) == canonical(views.rows(name)) == drift.expected(template), template
+        assert canonical(rows) == canonical(written) == drift.expected(template), template
     for template in templates:
         assert canonical(queries.rows(drift.ours(template))) == drift.expected(template), template
 
