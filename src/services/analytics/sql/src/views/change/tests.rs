@@ -13,6 +13,7 @@ use tailwater_table::{TableSchema, TopicTypes};
 use super::drift::{keeps_meaning, reads_values};
 use super::staging;
 use crate::dialect::rewrite_statement;
+use crate::streaming::Execution;
 use crate::{parser, planner};
 
 /// Plans a query over the table `t`, whose types are those of some JSON values.
@@ -25,7 +26,8 @@ async fn plan(sql: &str, values: &[&'static str]) -> LogicalPlan {
     session.register_table("t", Arc::new(table)).unwrap();
     let mut statement = parser::parse(sql).unwrap();
     rewrite_statement(&mut statement).unwrap();
-    let logical = planner::plan_rewritten(&session, Box::new(statement)).await;
+    let logical =
+        planner::plan_rewritten(&session, Box::new(statement), Execution::Continuous).await;
     session.state().optimize(&logical.expect(sql)).unwrap()
 }
 
