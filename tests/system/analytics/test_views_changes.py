@@ -247,11 +247,12 @@ def test_avro_rows_are_read_by_a_deserializer_sql_lookups_and_views(broker, serv
     views.post(sql=f'SELECT x AS "a b" FROM {topic}', format="avro").rejected(40002, "a b")
 
 
-def worker_write_bytes(service):
+def worker_directory(service):
+    """Returns the directory in /proc of the service's only job."""
     children = Path(f"/proc/{service.process.pid}/task").glob("*/children")
-    workers = [pid for file in children for pid in file.read_text().split()]
-    [job] = [pid for pid in workers if Path(f"/proc/{pid}/comm").read_text().startswith("tailwater-job")]
-    return int(dict(line.split(": ") for line in Path(f"/proc/{job}/io").read_text().splitlines())["write_bytes"])
+    workers = [Path("/proc", pid) for file in children for pid in file.read_text().split()]
+    [job] = [worker for worker in workers if (worker / "comm").read_text().startswith("tailwater-job")]
+    return job
 
 
 @pytest.mark.slow
@@ -261,12 +262,16 @@ def test_counting_by_random_keys_writes_little_at_any_size(broker, service, view
     broker.produce(topic, [{"k": "first", "n": 0}])
     name = views.create(sql=f"SELECT k, count(*) FROM {topic} GROUP BY k")
 
-    records = 0
-    for _ in range(8):
-        broker.produce(topic, ({"k": generator.randbytes(8).hex(), "n": 1_000_000_000} for _ in range(100_000)))
-        records += 100_000
-        state_bytes = views.caught_up(name)["state_bytes"]
-        written = worker_write_bytes(service) / records
-        print(f"{records} keys, {state_bytes} bytes of state: {written:.0f} bytes written for each record")
+    # The store first writes at about 110,000 keys, and has compacted its tables by 800,000.
+    batch = 20_000
+    for records in range(batch, 800_001, batch):
+        broker.produce(topic, ({"k": generator.randbytes(8).hex(), "n": 1_000_000_000} for _ in range(batch)))
+        views.caught_up(name)
+
+        worker = worker_directory(service)
+        counters = dict(line.split(": ") for line in (worker / "io").read_text().splitlines())
+        written = int(counters["write_bytes"]) / records
+        cpu_ticks = sum(map(int, (worker / "stat").read_text().split()[13:15]))
+        print(f"{records} keys: {written:.0f} bytes written for each record, {cpu_ticks} CPU ticks in all")
         assert written <= 400
     assert written > 0
