@@ -275,3 +275,45 @@ def test_counting_by_random_keys_writes_little_at_any_size(broker, service, view
         print(f"{records} keys: {written:.0f} bytes written for each record, {cpu_ticks} CPU ticks in all")
         assert written <= 400
     assert written > 0
+
+
+def test_drift_does_not_rewrite_the_results_of_a_lookup_join_unasked(broker, cli, views):
+    broker.produce(prices := broker.topic(), [("a", {"n": 1})])
+    broker.produce(orders := broker.topic(), [{"id": 1, "item": "a"}])
+    lookup_join = f"{orders} o JOIN {prices} FOR SYSTEM_TIME AS OF PROCTIME() p ON p._key = o.item"
+    views.caught_up(name := views.create(sql=f"SELECT o.id, p.n FROM {lookup_join}"))
+
+    broker.produce(prices, [("a", {"n": 2}), ("b", {"n": "text"})])
+    views.wait_for_state(name, "failed", "lookup join")
+    assert [json.loads(message.value()) for message in broker.consume(name)] == [{"id": 1, "n": 1}]
+
+    cli.run("views", "resume", name, "--skip-deleted")
+    assert views.rows(name) == [[1, 2]]
+
+
+def test_replacement_keeps_the_format_and_a_ttl_can_be_removed(broker, cli, views):
+    broker.produce(topic := broker.topic(), [{"g": "a"}])
+    query = f"SELECT g, count(*) FROM {topic} GROUP BY g"
+    views.caught_up(name := views.create(sql=query, format="avro", ttl_ms=3_600_000))
+
+    def settings():
+        return views.request("GET", f"/{name}").ok()["spec"]["view"]
+
+    cli.run("views", "alter", name, "--ttl", "never")
+    assert settings().get("ttl_ms") is None
+    cli.run("query", f"CREATE OR REPLACE MATERIALIZED VIEW {name} AS {query} HAVING count(*) > 0")
+    assert settings()["format"] == "avro"
+
+
+@pytest.mark.parametrize(
+    ("statement", "says"),
+    [
+        ("SELECT * FROM TABLE(TUMBLE(TABLE t, DESCRIPTOR(at), INTERVAL '1' MINUTE))", "FROM tumble"),
+        ("SELECT * FROM a ASOF LEFT JOIN b ON a.k = b.k AND a.t >= b.t", "is a left join"),
+        ("SELECT count(*) FROM t GROUP BY k EMIT CHANGES", "EMIT ON WINDOW CLOSE"),
+        ("CREATE SOURCE s (n int)", "already a table"),
+        ("CREATE MATERIALIZED VIEW v WITH (latenes = '1 hour') AS SELECT 1", "invalid option `latenes"),
+    ],
+)
+def test_other_spellings_get_advice(cli, statement, says):
+    cli.run("query", statement, status=1, says=says)

@@ -7,6 +7,7 @@ use std::io::Write as _;
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
+use serde_json::Value;
 use tailwater_analytics_api::{JobKind, LookupRequest};
 use tailwater_terminal::TerminalSafe;
 use tailwater_terminal::table::Column;
@@ -24,11 +25,11 @@ pub(crate) struct ViewOptions {
     #[serde(rename = "format")]
     value_format: Option<String>,
     /// Time without a change after which state that has no watermark expires [default: never]
-    #[arg(long = "ttl", value_name = "DURATION", value_parser = parse_duration_ms)]
-    ttl_ms: Option<u64>,
+    #[arg(long = "ttl", value_name = "DURATION", value_parser = parse_expiry)]
+    ttl_ms: Option<Value>,
     /// Time after which written rows are deleted from the view's topic [default: never]
-    #[arg(long = "retention", value_name = "DURATION", value_parser = parse_duration_ms)]
-    retention_ms: Option<u64>,
+    #[arg(long = "retention", value_name = "DURATION", value_parser = parse_expiry)]
+    retention_ms: Option<Value>,
     /// How far a record may be behind in event time without counting as late [default: 1h, or 10s
     /// with EMIT ON WINDOW CLOSE]
     #[arg(long = "lateness", value_name = "DURATION", value_parser = parse_duration_ms)]
@@ -74,6 +75,14 @@ impl JobOptions for ViewOptions {
     const KIND: JobKind = JobKind::View;
     type Immutable = StartOptions;
     type Action = ViewAction;
+}
+
+/// Parses a duration as milliseconds. `never` becomes the empty value, which removes a setting.
+fn parse_expiry(text: &str) -> anyhow::Result<Value> {
+    match text {
+        "" | "never" => Ok("".into()),
+        _ => parse_duration_ms(text).map(Value::from),
+    }
 }
 
 impl ViewAction {

@@ -102,7 +102,41 @@ pub(crate) fn parse(sql: &str) -> QueryResult<Statement> {
 
     let tokens = Vec::from_iter(tokenize(sql)?.into_iter().flat_map(split_sign));
     let tokens = lookup_join::move_clauses(tokens)?;
+    let words = significant_words(&tokens);
+    let with_advice = |error: QueryError| match spelling_advice(&words) {
+        Some(advice) => QueryError {
+            message: format!("{}; {advice}", error.message),
+            ..error
+        },
+        None => error,
+    };
+    parse_tokens(tokens).map_err(with_advice)
+}
 
+/// Returns how to write a construct of another streaming database that a rejected statement has.
+fn spelling_advice(words: &[String]) -> Option<&'static str> {
+    let words = Vec::from_iter(words.iter().map(String::as_str));
+    (0..words.len()).find_map(|start| match words[start..] {
+        ["table", "(", "tumble" | "hop" | "session" | "cumulate", ..] => Some(
+            "write a window as `FROM tumble(topic, time, size)`, `hop(topic, time, slide, size)` \
+             or `session(topic, time, gap, key)`",
+        ),
+        ["asof", "left" | "join", ..] => Some(
+            "an as-of join is written `x ASOF JOIN y MATCH_CONDITION (x.time >= y.time) ON x.key \
+             = y.key`, and is a left join",
+        ),
+        ["emit", "changes" | "final", ..] => Some(
+            "a view emits its changes by default, and only final rows with EMIT ON WINDOW CLOSE",
+        ),
+        ["create", "source", ..] | ["watermark", "for", ..] => Some(
+            "every topic is already a table, and a view's watermark follows from its option \
+             `lateness`",
+        ),
+        _ => None,
+    })
+}
+
+fn parse_tokens(tokens: Vec<TokenWithSpan>) -> QueryResult<Statement> {
     // An error at the end of the input is reported after the last token.
     let end = tokens
         .iter()

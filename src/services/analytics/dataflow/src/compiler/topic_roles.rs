@@ -6,7 +6,7 @@ use datafusion::logical_expr::LogicalPlan;
 use serde::{Deserialize, Serialize};
 
 use super::PlanContext;
-use crate::TemporalJoin;
+use crate::temporal_join::{TemporalJoin, Version};
 
 /// A query's topics by their role. A topic that is read twice can have both.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -17,6 +17,8 @@ pub struct TopicRoles {
     pub tables: BTreeSet<String>,
     /// The other topics, whose records are events.
     pub streams: BTreeSet<String>,
+    /// Whether a table is read by a lookup join, whose results depend on when records arrive.
+    pub has_lookup: bool,
 }
 
 impl TopicRoles {
@@ -36,7 +38,8 @@ impl TopicRoles {
             } else {
                 self.streams.insert(source.topic);
             }
-        } else if let Some(TemporalJoin { join, .. }) = TemporalJoin::of(plan) {
+        } else if let Some(TemporalJoin { join, version }) = TemporalJoin::of(plan) {
+            self.has_lookup |= *version == Version::Current;
             self.add(&join.left, is_looked_up, context);
             self.add(&join.right, true, context);
         } else {

@@ -34,7 +34,7 @@ use crate::error::{ErrorKind, QueryResult};
 
 /// The tag of an as-of join's condition in a plan.
 pub(super) const TAG: &str = "as of";
-const USAGE: &str = "expected a ASOF JOIN b MATCH_CONDITION (a.time >= b.time) ON a.key = b.key, \
+const USAGE: &str = "expected `x ASOF JOIN y MATCH_CONDITION (x.time >= y.time) ON x.key = y.key`, \
                      with only equalities after ON";
 const IS_RIGHT: &str = "#is_right";
 

@@ -40,9 +40,9 @@ pub(super) const TAG: &str = "lookup";
 const MARKER: &str = "#lookup";
 const CLAUSE: [Keyword; 4] = [Keyword::FOR, Keyword::SYSTEM_TIME, Keyword::AS, Keyword::OF];
 
-const USAGE: &str = "expected a [LEFT] JOIN b FOR SYSTEM_TIME AS OF PROCTIME() ON a.key = b.key. To \
-                     join by event time, use a ASOF JOIN b MATCH_CONDITION (a.time >= b.time) ON \
-                     a.key = b.key";
+const USAGE: &str = "expected `x [LEFT] JOIN y FOR SYSTEM_TIME AS OF PROCTIME() ON x.key = y.key`. \
+                     To join by event time, use `x ASOF JOIN y MATCH_CONDITION (x.time >= y.time) \
+                     ON x.key = y.key`";
 
 fn keyword(token: &TokenWithSpan) -> Keyword {
     match &token.token {

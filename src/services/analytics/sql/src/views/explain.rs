@@ -8,7 +8,7 @@ use tailwater_analytics_api::ViewSpec;
 
 use super::statement::ViewStatement;
 use super::{ViewPlan, settings};
-use crate::error::QueryResult;
+use crate::error::{QueryError, QueryResult};
 use crate::parser::{is_whitespace, significant_words, tokenize};
 use crate::query::QueryContext;
 use crate::streaming::emit;
@@ -43,8 +43,16 @@ pub(crate) async fn expand<'a>(
     let Some(spec) = explained_view(sql)? else {
         return Ok(Cow::Borrowed(sql));
     };
-    let mut plan = Box::pin(ViewPlan::infer(spec, None, query)).await?;
-    let compiled = Box::pin(plan.compile(query)).await?;
+
+    // A position would count from the start of the view's query, and not of the statement.
+    let without_position = |error| QueryError {
+        position: None,
+        ..error
+    };
+    let inferred = Box::pin(ViewPlan::infer(spec, None, query)).await;
+    let mut plan = inferred.map_err(without_position)?;
+    let compiled = Box::pin(plan.compile(query)).await;
+    let compiled = compiled.map_err(without_position)?;
 
     let lines = compiled.dataflow.explain().into_iter();
     let rows = Vec::from_iter(lines.map(|line| format!("('{}')", line.replace('\'', "''"))));

@@ -143,7 +143,9 @@ impl View {
 
         let query = &mut versions.current.query;
         status.idle_partitions = query.dataflow.idle_partitions();
-        status.watermark_ms = status.watermark_ms.max(query.dataflow.watermark_ms());
+        let has_watermark = status.idle_partitions.is_some();
+        let watermark_ms = status.watermark_ms.max(query.dataflow.watermark_ms());
+        status.watermark_ms = watermark_ms.filter(|_| has_watermark);
         status.warning = versions
             .warning
             .take()

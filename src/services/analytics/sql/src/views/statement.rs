@@ -6,7 +6,7 @@
 
 use datafusion::sql::sqlparser::tokenizer::Token;
 use serde_json::json;
-use tailwater_analytics_api::{JobKind, JobSettings, JobSpec};
+use tailwater_analytics_api::{JobKind, JobOutput, JobSettings, JobSpec};
 use tailwater_jobs::{JobDirectory, JobError};
 use tailwater_service::Caller;
 
@@ -37,6 +37,8 @@ pub(crate) struct ViewStatement {
     is_conditional: bool,
     /// Whether it has `OR REPLACE`.
     replaces: bool,
+    /// Whether it has the option `format`.
+    names_format: bool,
 }
 
 fn usage() -> QueryError {
@@ -51,6 +53,7 @@ fn options(words: &[&str]) -> QueryResult<JobSettings> {
     let mut settings = JobSettings::new();
     for option in words.split(|word| *word == ",") {
         let (name, value) = match *option {
+            ["ttl" | "retention", "=", "never"] => continue,
             [name, "=", value] | [name, "=", "interval", value]
                 if INTERVAL_OPTIONS.contains(&name) =>
             {
@@ -65,11 +68,12 @@ fn options(words: &[&str]) -> QueryResult<JobSettings> {
             ),
             [name, "=", value] if TEXT_OPTIONS.contains(&name) => (name.to_owned(), json!(value)),
             _ => {
-                return Err(ErrorKind::Syntax.error(
-                    "expected option = 'value', with lateness, idle_timeout, ttl, retention, \
-                     late_topic, format, start, start_over, on_error, dead_letter_topic or \
-                     credentials_secret",
-                ));
+                let found = option.join(" ");
+                return Err(ErrorKind::Syntax.error(format!(
+                    "invalid option `{found:.100}`: expected option = 'value', with lateness, \
+                     idle_timeout, ttl, retention, late_topic, format, start, start_over, \
+                     on_error, dead_letter_topic or credentials_secret"
+                )));
             }
         };
         settings.insert(name, value);
@@ -93,6 +97,21 @@ fn interval_ms(name: &str, value: &str) -> QueryResult<u64> {
     })
 }
 
+/// Returns what to use instead of a statement about views that other systems have.
+fn advice_for(words: &[&str]) -> Option<&'static str> {
+    match words {
+        ["refresh", "materialized", ..] => Some("a view refreshes itself"),
+        ["alter", "materialized", ..] => Some(
+            "to change a view, use CREATE OR REPLACE MATERIALIZED VIEW or `tailwater views alter`",
+        ),
+        ["show", "materialized", ..] | ["show", "create", "materialized", ..] => Some(
+            "`tailwater views list` lists the views, and `tailwater views status NAME` shows a \
+             view's query",
+        ),
+        _ => None,
+    }
+}
+
 impl ViewStatement {
     /// Parses a statement that creates or drops a view. Returns `None` for any other statement.
     pub(crate) fn parse(sql: &str) -> QueryResult<Option<Self>> {
@@ -110,11 +129,8 @@ impl ViewStatement {
         if replaces {
             words.drain(1..3);
         }
-        if let ["alter" | "refresh" | "show", "materialized", ..] = words[..] {
-            return Err(ErrorKind::Unsupported.error(
-                "a view refreshes itself, and `tailwater views` lists and alters views; to change \
-                 its query, use CREATE OR REPLACE MATERIALIZED VIEW",
-            ));
+        if let Some(advice) = advice_for(&words) {
+            return Err(ErrorKind::Unsupported.error(advice));
         }
         let [
             verb @ ("create" | "drop"),
@@ -151,6 +167,7 @@ impl ViewStatement {
                 created: None,
                 is_conditional,
                 replaces,
+                names_format: false,
             }));
         }
 
@@ -176,6 +193,7 @@ impl ViewStatement {
             json!(text.trim_end().trim_end_matches(';')),
         );
 
+        let names_format = settings.contains_key("format");
         let spec = JobSpec::from_settings(JobKind::View, name, settings)
             .map_err(|error| ErrorKind::Syntax.error(error))?;
         Ok(Some(Self {
@@ -183,6 +201,7 @@ impl ViewStatement {
             created: Some(spec.into()),
             is_conditional,
             replaces,
+            names_format,
         }))
     }
 
@@ -197,6 +216,20 @@ impl ViewStatement {
 
         let states = unbounded_state(&view.requested_plan).into_iter();
         Vec::from_iter(states.map(|state| format!("{name} has unbounded state: {state}")))
+    }
+
+    /// Returns the settings that replace those of the existing view. The view keeps its format
+    /// unless the statement names one, because a change would break the topic's consumers.
+    fn replacement(&self, spec: &JobSpec, jobs: &JobDirectory) -> JobSpec {
+        let mut spec = spec.clone();
+        let views = jobs.jobs(JobKind::View);
+        if !self.names_format
+            && let Some(old) = views.iter().find(|view| view.job.spec.name == self.name)
+            && let JobOutput::View(new) = &mut spec.output
+        {
+            new.format = super::settings(&old.job.spec).format;
+        }
+        spec
     }
 
     /// Executes the statement, and returns PostgreSQL's command tag.
@@ -214,7 +247,7 @@ impl ViewStatement {
         };
 
         if self.replaces && jobs.is_visible(caller, JobKind::View, &self.name).await {
-            jobs.alter(caller, JobSpec::clone(spec)).await?;
+            jobs.alter(caller, self.replacement(spec, jobs)).await?;
             return Ok("CREATE MATERIALIZED VIEW");
         }
 

@@ -328,7 +328,19 @@ impl Versions {
             )));
         }
 
-        let start = planning::rebuild_start(environment, current, &change.successor.plan)?;
+        // Reading the input again would give old orders today's prices, or revive expired groups.
+        let plan = &change.successor.plan;
+        let depends_on_clock = plan.roles.has_lookup || plan.spec.ttl_ms.is_some();
+        let is_accepted = environment.context.setup.accepted_start(topic).is_some();
+        if depends_on_clock && !is_accepted {
+            return Err(JobError::Fatal(
+                "the view would have to be rebuilt, which changes the earlier results of a lookup \
+                 join or a ttl. To accept that, resume it with --skip-deleted"
+                    .to_owned(),
+            ));
+        }
+
+        let start = planning::rebuild_start(environment, current, plan)?;
         if let Some(topic) = start.incomplete_topics.first() {
             return Err(JobError::Fatal(format!(
                 "the query's earlier results would change too, and retention or compaction has \
