@@ -317,3 +317,31 @@ def test_replacement_keeps_the_format_and_a_ttl_can_be_removed(broker, cli, view
 )
 def test_other_spellings_get_advice(cli, statement, says):
     cli.run("query", statement, status=1, says=says)
+
+
+def test_sums_above_joins_and_sessions_keep_their_state_when_widened(broker, views):
+    broker.produce(customers := broker.topic(), [("a", {"n": 1})])
+    broker.produce(orders := broker.topic(), [("a", {"x": 1})] * 2)
+    names = [
+        views.create(sql=sql)
+        for sql in (
+            f"SELECT sum(o.x) FROM {orders} o JOIN latest('{customers}') c ON c._key = o._key GROUP BY c.n",
+            f"SELECT sum(m) FROM (SELECT sum(x) m FROM {orders} GROUP BY _key)",
+            f"SELECT sum(x), window_start FROM session({orders}, _timestamp, interval '1 hour') GROUP BY 2",
+        )
+    ]
+    for name in names:
+        views.caught_up(name)
+
+    broker.delete_records(orders, 2)
+    broker.produce(orders, [("a", {"x": 1.5})])
+    assert [[row[0] for row in views.rows(name)] for name in names] == [[3.5]] * 3
+
+
+def test_subquery_of_a_window_keeps_its_strings_and_lookup_joins(broker, views):
+    broker.produce(prices := broker.topic(), [("a", {"n": 1})])
+    broker.produce(orders := broker.topic(), [{"item": "a"}])
+    lookup_join = f"{orders} o JOIN {prices} FOR SYSTEM_TIME AS OF PROCTIME() p ON p._key = o.item"
+    source = f"(SELECT 'a''''b' AS v, p.n, o._timestamp AS ts FROM {lookup_join})"
+    name = views.create(sql=f"SELECT v, n FROM tumble({source}, ts, interval '1 second')")
+    assert views.rows(name) == [["a''b", 1]]

@@ -40,7 +40,7 @@ pub(super) fn substitute(expr: &Expr, schema: &DFSchema, exprs: &[Option<Expr>])
         is_complete = false;
         Ok(Transformed::no(part))
     });
-    Some(substituted.ok()?.data).filter(|_| is_complete)
+    is_complete.then_some(substituted.ok()?.data)
 }
 
 /// Expresses a predicate on a projection's output in terms of its input.

@@ -100,7 +100,10 @@ impl Compiler<'_> {
         input: &Properties,
     ) {
         exprs.retain(|expr| !expr.is::<PhysicalColumn>() && !expr.is::<Literal>());
-        if input.is_derived && !exprs.is_empty() {
+
+        // Add the node even without expressions. A wider type can make a conversion unnecessary,
+        // and a view keeps its state only if its plan has the same nodes.
+        if input.is_derived {
             self.push_stateless("Check", schema, Check(exprs), input);
         }
     }

@@ -17,10 +17,12 @@
 //! | `#missing_times(previous, time, step)` | an array of the steps between two times |
 
 use std::collections::BTreeSet;
+use std::num::NonZeroUsize;
 use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
-    Expr, GroupByExpr, Ident, Select, SelectItem, TableAlias, TableFactor, visit_expressions_mut,
+    Expr, GroupByExpr, Ident, Query, Select, SelectItem, TableAlias, TableFactor, VisitMut as _,
+    VisitorMut, visit_expressions_mut,
 };
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
@@ -32,6 +34,7 @@ use crate::parser::parse_generated;
 
 const START: &str = "window_start";
 const END: &str = "window_end";
+const SOURCE_PLACEHOLDER: &str = r##"SELECT "#source""##;
 
 /// A call of one of these functions.
 pub(crate) struct WindowCall {
@@ -131,9 +134,8 @@ impl WindowCall {
     }
 
     /// Returns the query that replaces the call. `columns` is the select list for the source's
-    /// columns.
-    fn query(&self, columns: &str) -> String {
-        let source = &self.source;
+    /// columns, and `source` the text that stands for the source.
+    fn query(&self, columns: &str, source: &str) -> String {
         let length = self.length(self.intervals.len() - 1);
         let time = format!("({})::timestamptz", self.time);
         let partition = if self.keys.is_empty() {
@@ -199,11 +201,19 @@ pub(super) fn expand(table: &mut TableFactor, catalog: &TopicCatalog) -> QueryRe
                 .filter(|bound| columns.index_of(bound).is_ok()),
         );
     }
-    let query = if replaced.is_empty() {
-        call.query("*")
+    let columns = if replaced.is_empty() {
+        "*".to_owned()
     } else {
-        call.query(&format!("* EXCLUDE ({})", comma_separated(replaced)))
+        format!("* EXCLUDE ({})", comma_separated(replaced))
     };
+
+    // Printing a subquery and parsing it again would change its strings and its lookup joins, so a
+    // placeholder takes its place in the text.
+    let source = match &call.source {
+        Expr::Subquery(_) => format!("({SOURCE_PLACEHOLDER})"),
+        other => other.to_string(),
+    };
+    let query = call.query(&columns, &source);
 
     let alias = match call.alias {
         Some(alias) => alias.to_string(),
@@ -212,7 +222,24 @@ pub(super) fn expand(table: &mut TableFactor, catalog: &TopicCatalog) -> QueryRe
     *table = parse_generated(&format!("({query}) {alias}"), |parser| {
         parser.parse_table_factor()
     })?;
+    if let Expr::Subquery(subquery) = &call.source {
+        let _ = table.visit(&mut SourceSubstitution(subquery));
+    }
     Ok(())
+}
+
+/// Replaces each [`SOURCE_PLACEHOLDER`] with a subquery.
+struct SourceSubstitution<'a>(&'a Query);
+
+impl VisitorMut for SourceSubstitution<'_> {
+    type Break = ();
+
+    fn post_visit_query(&mut self, query: &mut Query) -> ControlFlow<()> {
+        if query.to_string() == SOURCE_PLACEHOLDER {
+            query.clone_from(self.0);
+        }
+        ControlFlow::Continue(())
+    }
 }
 
 /// Optimizes `SELECT ... FROM session(t, time, gap, key) GROUP BY key, window_start, window_end`,
@@ -238,6 +265,17 @@ pub(super) fn aggregate_session_end(select: &mut Select) -> QueryResult<()> {
     };
     if call.name != "session" || !from.joins.is_empty() {
         return Ok(());
+    }
+
+    // Replace each position in GROUP BY with the column that it selects.
+    for group in &mut *groups {
+        if let Expr::Value(value) = group
+            && let Ok(position) = value.to_string().parse::<NonZeroUsize>()
+            && let Some(SelectItem::UnnamedExpr(column @ Expr::Identifier(_))) =
+                select.projection.get(position.get() - 1)
+        {
+            group.clone_from(column);
+        }
     }
 
     // It must group by exactly the session's keys and its start, and may group by its end.

@@ -300,8 +300,8 @@ impl Join {
             previous.row.key == next.row.key && earliest(next) <= latest(previous)
         }) {
             let key = group[0].row.key.as_ref().expect("the probes have keys");
-            let first_prefix = self.prefix(side.other(), key, earliest(&group[0]));
-            let last_prefix = self.prefix(side.other(), key, latest(&group[group.len() - 1]));
+            let first_prefix = self.prefix(side.other(), key, earliest(group[0]));
+            let last_prefix = self.prefix(side.other(), key, latest(group[group.len() - 1]));
             let row_start = first_prefix.len();
             let keys = first_prefix.max(cursor.to_vec())..prefixed(&last_prefix).end;
 
