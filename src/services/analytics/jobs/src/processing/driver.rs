@@ -1,9 +1,8 @@
 //! The main loop of a *worker*, the child process that runs a job which writes to topics.
 //!
-//! [`run_processor`] is the worker's entry point. Its main thread answers the service's messages,
-//! while a second thread runs the [`Driver`]. The driver fences earlier workers, restores the
-//! processor from the state topic, and then repeats: poll the inputs, give their records to the
-//! processor, and commit the outputs in one transaction with a [`Checkpoint`].
+//! The [`Driver`] fences earlier workers, restores the processor from the state topic, and then
+//! repeats: poll the inputs, give their records to the processor, and commit the outputs in one
+//! transaction with a [`Checkpoint`].
 //!
 //! The *state topic* is a compacted topic with the processor's state and the checkpoint. A
 //! pipeline's *buffer* is the topic in which its results wait for an external output. A
@@ -12,41 +11,35 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::SyncSender;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
-use std::{io, thread};
 
-use serde::{Deserialize, Serialize};
-use tailwater_analytics_api::{ErrorPolicy, JobKind, JobOutput, JobStatus};
+use tailwater_analytics_api::{ErrorPolicy, JobKind, JobOutput};
 use tailwater_client::now_ms;
 use tailwater_client::{
     Codec, Compression, Config, Record, TransactionConfig, TransactionalProducer,
 };
-use tailwater_service::WorkerChannel;
 use tailwater_source::{
-    Fingerprints, InputCursor, Loss, LossPolicy, Offsets, SourceError, TopicReader, TopicSnapshot,
-    Verdict,
+    InputCursor, Loss, LossPolicy, Offsets, SourceError, TopicReader, TopicSnapshot, Verdict,
 };
 
-use super::buffer::{BufferUsage, FULL_WARNING};
-use super::calls::{Reply, ServiceCalls};
+use super::buffer::FULL_WARNING;
+use super::checkpoint::Checkpoint;
 use super::inputs::{InputTopic, REFRESH_INTERVAL};
-use super::protocol::{FromWorker, InputSetup, ToWorker};
+use super::protocol::{FromWorker, InputSetup};
 use super::suspension::{Suspension, time_until};
 use super::task_history::{HandoverStep, InheritedCounts, TaskHistory};
+use super::worker::Control;
 use super::{
     InputPartition, Inputs, Outputs, PolledChunk, Processed, Processor, ProcessorContext,
-    ProcessorSetup, RequestHandler,
+    ProcessorSetup,
 };
 use crate::dead_letters::{DeadLetterOrigin, TRANSACTION_TIMEOUT};
 use crate::job_type::connect;
 use crate::loss::{dismiss_missing, prune_missing, report_loss, report_missing};
 use crate::tombstones::{TombstoneConfig, TombstoneWatch};
-use crate::{ClientSettings, JobError, SettingsLoader, shorten};
+use crate::{JobError, shorten};
 
-const STACK_BYTES: usize = 16 << 20;
 /// The time between commits while the job keeps up with its inputs.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(50);
 /// The time between commits while there is a backlog.
@@ -58,127 +51,8 @@ const FULL_BUFFER_WAIT: Duration = Duration::from_millis(250);
 /// A job with a short `delete.retention.ms` commits more often, but not more often than this.
 const CHECKPOINT_AGE_MIN_MS: i64 = 1000;
 
-/// The job's input offsets and status, written to the state topic as the last record of each
-/// transaction.
-#[derive(Default, Serialize, Deserialize)]
-pub(super) struct Checkpoint {
-    pub(super) offsets: BTreeMap<String, Offsets>,
-    /// While the processor has unfinished work, the earlier offsets up to which all is done.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    finished_offsets: Option<BTreeMap<String, Offsets>>,
-    /// The fingerprints of the records before `offsets`.
-    #[serde(default, rename = "read")]
-    fingerprints: BTreeMap<String, Fingerprints>,
-    /// The IDs of the output topics, which show whether a topic was recreated.
-    pub(super) output_ids: BTreeMap<String, uuid::Uuid>,
-    #[serde(default)]
-    buffer: BufferUsage,
-    /// The job's status, without its partitions.
-    pub(super) status: JobStatus,
-    /// The revision of the [`TaskHistory`]'s announcement under which the checkpoint was written.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) announcement: Option<i64>,
-}
-
-impl Checkpoint {
-    /// Copies the positions of a later checkpoint, with their fingerprints.
-    pub(super) fn take_positions(&mut self, later: &Self) {
-        for (topic, positions) in &later.offsets {
-            let offsets = self.offsets.entry(topic.clone()).or_default();
-            offsets.extend(positions);
-
-            let fingerprints = self.fingerprints.entry(topic.clone()).or_default();
-            fingerprints.retain(|partition, _| !positions.contains_key(partition));
-            fingerprints.extend(later.fingerprints.get(topic).into_iter().flatten());
-        }
-    }
-}
-
-/// What the thread that reads the service's messages shares with the driver.
-#[derive(Default)]
-struct Control {
-    is_stopping: AtomicBool,
-    handler: OnceLock<RequestHandler>,
-}
-
-impl Control {
-    /// Handles the service's messages until the channel fails.
-    fn serve(&self, channel: &WorkerChannel, replies: &SyncSender<Reply>) -> io::Result<()> {
-        loop {
-            match channel.receive()? {
-                ToWorker::Stop => self.is_stopping.store(true, Ordering::Relaxed),
-                ToWorker::Reply(reply) => {
-                    replies.send(reply).map_err(|_| io::ErrorKind::BrokenPipe)?
-                }
-                ToWorker::Request(request) => {
-                    let response = match self.handler.get() {
-                        Some(handle) => handle(&request),
-                        None => Err(JobError::Unavailable(
-                            "the job is restoring its state; retry later".to_owned(),
-                        )),
-                    };
-                    channel.send(&FromWorker::Response(response.map_err(Into::into)))?;
-                }
-            }
-        }
-    }
-
-    fn is_stopping(&self) -> bool {
-        self.is_stopping.load(Ordering::Relaxed)
-    }
-}
-
-/// Runs the job that the service sends over the socket on standard input. It takes over the whole
-/// process.
-///
-/// # Errors
-/// Standard input is not such a socket, `load` fails, or the limits cannot be applied.
-pub fn run_processor(
-    load: SettingsLoader,
-    open: fn(&ProcessorContext) -> Result<Box<dyn Processor>, JobError>,
-) -> io::Result<()> {
-    let channel = Arc::new(WorkerChannel::open(c"tailwater-job")?);
-    let control = Arc::new(Control::default());
-    let setup: ProcessorSetup = channel.receive()?;
-    channel.limit_memory(setup.memory_bytes_max())?;
-
-    let settings = load(&setup.login.settings).map_err(io::Error::other)?;
-    let ClientSettings { kafka, registry } = setup.login.apply(&settings)?;
-    let (service, replies) = ServiceCalls::new(Arc::clone(&channel));
-    let context = ProcessorContext {
-        service,
-        setup,
-        kafka,
-        registry,
-        channel: Arc::clone(&channel),
-    };
-
-    // The producer sends on the runtime's thread while the processor computes.
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(1)
-        .max_blocking_threads(2)
-        .enable_all()
-        .build()?;
-    let driver_control = Arc::clone(&control);
-    let drive = move || {
-        let outcome = runtime.block_on(Box::pin(async {
-            let processor = open(&context)?;
-            let driver = Box::pin(Driver::open(&context, processor)).await?;
-            driver.run(&driver_control).await
-        }));
-        context
-            .channel
-            .send(&FromWorker::Done(outcome.map_err(Into::into)))
-    };
-    thread::Builder::new()
-        .stack_size(STACK_BYTES)
-        .spawn(drive)?;
-
-    control.serve(&channel, &replies)
-}
-
 /// A processor with its inputs, its outputs and the producer of its transactions.
-struct Driver<'a> {
+pub(super) struct Driver<'a> {
     context: &'a ProcessorContext,
     processor: Box<dyn Processor>,
     producer: TransactionalProducer,
@@ -246,7 +120,7 @@ async fn init_producer(
 }
 
 impl<'a> Driver<'a> {
-    async fn open(
+    pub(super) async fn open(
         context: &'a ProcessorContext,
         processor: Box<dyn Processor>,
     ) -> Result<Self, JobError> {
@@ -556,7 +430,7 @@ impl<'a> Driver<'a> {
     }
 
     /// Processes records until the service stops the job, and commits them.
-    async fn run(mut self, control: &Control) -> Result<(), JobError> {
+    pub(super) async fn run(mut self, control: &Control) -> Result<(), JobError> {
         if let Some(handler) = self.processor.start(&mut self.outputs)? {
             control.handler.get_or_init(|| handler);
         }

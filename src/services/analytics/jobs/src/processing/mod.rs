@@ -13,6 +13,7 @@
 mod added_topics;
 mod buffer;
 mod calls;
+mod checkpoint;
 mod driver;
 mod inputs;
 mod output_topic;
@@ -22,6 +23,7 @@ pub(crate) mod provision;
 pub(crate) mod supervisor;
 mod suspension;
 mod task_history;
+mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,10 +38,10 @@ use uuid::Uuid;
 
 pub use self::added_topics::{AddTopicError, TopicClaim};
 pub use self::calls::ServiceCalls;
-pub use self::driver::run_processor;
 pub use self::inputs::{InputPartition, Inputs, PolledChunk};
 pub use self::outputs::{OutputError, Outputs, TruncateError};
 pub use self::protocol::{ProcessorLimits, ProcessorSetup};
+pub use self::worker::run_processor;
 use crate::JobError;
 
 /// The part of a kind of processor that runs in the service.

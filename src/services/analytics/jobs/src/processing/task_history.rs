@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tailwater_analytics_api::{JobStatus, TASKS_MAX};
 use tailwater_client::Record;
 
-use super::driver::Checkpoint;
+use super::checkpoint::Checkpoint;
 use crate::task::{Task, merge_status};
 
 const ANNOUNCEMENT_KEY_PREFIX: &str = "tasks/";
