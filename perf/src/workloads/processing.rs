@@ -31,6 +31,13 @@ pub(crate) const WINDOW: &str = "SELECT item, window_start, window_end, count(*)
 /// Joins each order with one of the first 10,000 orders, which all have different customers.
 pub(crate) const JOIN: &str = "SELECT o.id, o.price, c.item FROM orders o JOIN orders c ON \
                                o.customer = c.customer WHERE c.id < 10000";
+/// Query 5 of the Nexmark benchmark: the most frequent of 1,024 keys in each hopping window.
+pub(crate) const HOT_KEYS: &str = "WITH counts AS (SELECT note, window_start, window_end, count(*) \
+                                   AS n FROM hop(orders, _timestamp, interval '1 minute', interval \
+                                   '5 minutes') GROUP BY 1, 2, 3) SELECT c.note, c.n FROM counts c \
+                                   JOIN (SELECT window_start, window_end, max(n) AS n FROM counts \
+                                   GROUP BY 1, 2) m ON c.window_start = m.window_start AND \
+                                   c.window_end = m.window_end AND c.n >= m.n";
 const TWO_KEYS_PER_ORDER: &str = "SELECT id, count(*) FROM (SELECT id FROM orders UNION ALL \
                                   SELECT -1 - id FROM orders) GROUP BY id";
 const PYTHON_RECORDS_MAX: usize = 500_000;

@@ -96,15 +96,16 @@ pub(super) fn sql_and_search(t: &mut Table<'_>) {
 
 pub(super) fn transforms_and_views(t: &mut Table<'_>) {
     t.defaults().shards(2).placement(Shared);
-    for (name, sql) in [
-        ("view/window", processing::WINDOW),
-        ("view/join", processing::JOIN),
+    for (name, sql, ratio_min) in [
+        ("view/window", processing::WINDOW, 2.0),
+        ("view/join", processing::JOIN, 2.0),
+        ("view/nexmark-q5", processing::HOT_KEYS, 1.5),
     ] {
         t.row(name, move |deployment| processing::view(deployment, sql))
             .target(
                 metric(processing::CPU_RATE)
                     .over_metric(processing::FLINK_CPU_RATE)
-                    .at_least(2.0),
+                    .at_least(ratio_min),
             );
     }
     t.row("view/many-keys", processing::many_keys)
