@@ -345,3 +345,31 @@ def test_subquery_of_a_window_keeps_its_strings_and_lookup_joins(broker, views):
     source = f"(SELECT 'a''''b' AS v, p.n, o._timestamp AS ts FROM {lookup_join})"
     name = views.create(sql=f"SELECT v, n FROM tumble({source}, ts, interval '1 second')")
     assert views.rows(name) == [["a''b", 1]]
+
+
+def test_decimal_arithmetic_and_new_fields_do_not_stop_a_view_without_its_input(broker, views):
+    broker.produce(topic := broker.topic(), [{"g": 1, "x": 1}, {"g": 1, "x": 2}, {"g": 2, "x": 1}])
+    taxes = views.create(sql=f"SELECT x * 0.5 FROM {topic}")
+    totals = views.create(sql=f"SELECT g, sum(x * 1.25), avg(x * 0.5) FROM {topic} GROUP BY g HAVING sum(x * 1.25) < 4")
+    ranked = f"SELECT *, row_number() OVER (PARTITION BY g ORDER BY _offset DESC) AS place FROM {topic}"
+    newest = views.create(sql=f"SELECT * FROM ({ranked}) WHERE place = 1")
+    for name in (taxes, totals, newest):
+        views.caught_up(name)
+
+    broker.delete_records(topic, 3)
+    broker.produce(topic, [{"g": 1, "x": 0.5}, {"g": 2, "x": 0.5, "extra": True}])
+    assert views.rows(taxes) == [[0.5], [1], [0.5], [0.25], [0.25]]
+    assert views.rows(totals) == [[2, 1.875, 0.375]]
+    assert [row[1] for row in views.rows(newest)] == [0.5, 0.5]
+    assert "leaves out the new field extra" in views.caught_up(newest)["warning"]
+
+
+def test_replacement_keeps_the_windows_that_the_clock_has_closed(broker, cli, views):
+    broker.produce(topic := broker.topic(), [{"x": 1, "at": f"2024-01-01T00:00:0{second}Z"} for second in (0, 3)])
+    windows = f"FROM tumble({topic}, at, interval '10 seconds') GROUP BY window_start EMIT ON WINDOW CLOSE"
+    name = views.create(sql=f"SELECT sum(x) {windows}", lateness_ms=0, idle_timeout_ms=1000)
+    views.wait(name, lambda status: status["records_written"] == 1)
+
+    cli.run("views", "alter", name, "--sql", f"SELECT sum(x + 1) {windows}")
+    cli.run("views", "status", name, "--wait")
+    assert views.rows(name) == [[4]]

@@ -370,6 +370,26 @@ impl Dataflow {
         self.needs_saving |= self.has_work();
     }
 
+    /// Counts each partition as silent since `other` had its last row. This dataflow must have just
+    /// read the same records again, which would otherwise restart the idle timeouts.
+    pub fn inherit_silence(&mut self, other: &Self) {
+        let mut arrivals = BTreeMap::new();
+        for times in &other.progress.origins {
+            for ((other_index, partition), arrival) in times.arrivals() {
+                let topic = &other.inputs[other_index].0;
+                if let Some(index) = self.inputs.iter().position(|(name, _)| name == topic) {
+                    let latest = arrivals.entry((index, partition)).or_insert(arrival);
+                    *latest = arrival.max(*latest);
+                }
+            }
+        }
+
+        for times in &mut self.progress.origins {
+            times.backdate(&arrivals);
+        }
+        self.needs_saving = true;
+    }
+
     /// Returns the conditions of the last [`Dataflow::advance`], as they will be after `delay_us`
     /// without records.
     fn conditions_after(&self, delay_us: i64) -> Option<Conditions<'_>> {

@@ -149,6 +149,21 @@ impl OriginTimes {
         has_future_time
     }
 
+    /// Returns the processing time of each partition's last row.
+    pub(crate) fn arrivals(&self) -> impl Iterator<Item = (PartitionId, i64)> {
+        let partitions = self.partitions.iter();
+        partitions.map(|(partition, state)| (*partition, state.arrival))
+    }
+
+    /// Moves the processing times of the last rows back to `arrivals`.
+    pub(crate) fn backdate(&mut self, arrivals: &BTreeMap<PartitionId, i64>) {
+        for (partition, state) in &mut self.partitions {
+            if let Some(&arrival) = arrivals.get(partition) {
+                state.arrival = state.arrival.min(arrival);
+            }
+        }
+    }
+
     /// Returns a partition's time, or `i64::MIN` if it has none.
     pub(crate) fn time_of(&self, partition: PartitionId) -> i64 {
         let state = self.partitions.get(&partition);

@@ -18,7 +18,9 @@ use tailwater_analytics_api::{Marker, SearchRequest};
 use tailwater_client::Header;
 use tailwater_dataflow::UNORDERED_TRUNCATE;
 use tailwater_service::lock;
-use tailwater_source::{Record, ScoredRecord, TopicReader, detach, is_marker, marker_of};
+use tailwater_source::{
+    Record, RecordChunk, ScoredRecord, SourceError, TopicReader, detach, is_marker, marker_of,
+};
 use tailwater_table::{
     AppendError, BatchBuilder, ChangeDecoder, RowMigrator, TableSchema, TopicTypes,
 };
@@ -319,7 +321,9 @@ struct RangeFetcher<'a> {
     reader: TopicReader,
     /// The name of the topic, if a materialized view writes it.
     view: Option<&'a str>,
-    position: i64,
+    partition: i32,
+    /// The offsets that remain to be read.
+    unread: Range<i64>,
     memory: MemoryReservation,
 }
 
@@ -330,24 +334,41 @@ impl<'a> RangeFetcher<'a> {
             query: &table.query,
             reader,
             view: table.stored.as_ref().map(|_| &*table.topic.name),
-            position: 0,
+            partition: 0,
+            unread: 0..0,
             memory: table.query.reservation("fetch"),
         })
     }
 
     fn assign(&mut self, partition: i32, range: Range<i64>) {
-        self.position = range.start;
+        self.partition = partition;
+        self.unread = range.clone();
         self.reader.assign(partition, range);
     }
 
+    /// Fetches the next chunk. A view's rows that retention deletes meanwhile have expired, so they
+    /// are left out instead of failing the query.
+    async fn next_chunk(&mut self) -> Result<Option<RecordChunk>, SourceError> {
+        loop {
+            match self.reader.next().await {
+                Err(SourceError::Deleted { log_start, .. })
+                    if self.view.is_some() && log_start > self.unread.start =>
+                {
+                    self.assign(self.partition, log_start..self.unread.end);
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
     async fn next(&mut self) -> QueryResult<Option<Vec<Record>>> {
-        let Some(mut chunk) = self.reader.next().await? else {
+        let Some(mut chunk) = self.next_chunk().await? else {
             self.memory.free();
             return Ok(None);
         };
 
-        lock(&self.query.statistics).offsets_read += chunk.next_offset.abs_diff(self.position);
-        self.position = chunk.next_offset;
+        lock(&self.query.statistics).offsets_read += chunk.next_offset.abs_diff(self.unread.start);
+        self.unread.start = chunk.next_offset;
         account(self.query, &self.memory, chunk.records.iter())?;
 
         // In a view's topic, a record that another producer has written is invalid.

@@ -98,7 +98,7 @@ pub(super) enum Consumed {
     Processed(Processed),
     /// The first record needs other columns than its table has, for this reason. It has had no
     /// effect.
-    Misfit(String),
+    Misfit(AppendError),
 }
 
 /// Why decoding the records of a step has stopped.
@@ -112,7 +112,7 @@ enum Decoded {
     /// The first record is invalid, for this reason.
     Rejected(String),
     /// The first record needs other columns, for this reason.
-    Misfit(String),
+    Misfit(AppendError),
     /// This many of the first records are from an earlier version of a view, and no longer count.
     Superseded(usize),
 }
@@ -277,6 +277,12 @@ impl ContinuousQuery {
             .skip_unknown_fields(true)
     }
 
+    /// Skips all fields without a column from now on, also within structs, because the query cannot
+    /// continue with more columns of `input`.
+    pub(super) fn ignore_new_fields(&mut self, input: &InputPartition) {
+        self.builder(self.partition(input)).fix_columns();
+    }
+
     fn reads(&self, input: &InputPartition) -> bool {
         self.input_columns()
             .any(|(topic, _)| *topic == *input.topic)
@@ -367,7 +373,7 @@ impl ContinuousQuery {
                     return Ok(Decoded::Superseded(1));
                 }
                 Err(reason @ (AppendError::Mismatch(_) | AppendError::UnknownField(_))) => {
-                    return Ok(Decoded::Misfit(reason.to_string()));
+                    return Ok(Decoded::Misfit(reason));
                 }
                 Err(reason) => return Ok(Decoded::Rejected(reason.to_string())),
             }

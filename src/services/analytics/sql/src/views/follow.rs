@@ -252,6 +252,7 @@ fn process_records(
             Consumed::Misfit(reason) => {
                 continuous.dataflow.save(store)?;
                 let index = total - records.len();
+                let reason = reason.to_string();
                 return Ok(Some(Misfit { index, reason }));
             }
         };

@@ -19,6 +19,7 @@ use tailwater_jobs::{
     RequestHandler,
 };
 use tailwater_service::{lock, now_ms};
+use tailwater_table::AppendError;
 
 use super::ViewPlan;
 use super::cache::Cache;
@@ -99,7 +100,7 @@ impl View {
         &mut self,
         input: &InputPartition,
         misfit: &Record,
-        reason: String,
+        reason: &AppendError,
     ) -> Result<Processed, JobError> {
         let versions = versions(&mut self.started);
         let topic = &input.topic;
@@ -110,14 +111,25 @@ impl View {
             Widening::Useless if versions.current.query.ignore_new_columns(input) => {
                 Processed::Records(0)
             }
-            Widening::Useless => Processed::Rejected(reason),
+            Widening::Useless => Processed::Rejected(reason.to_string()),
             // All further records of that view would be rejected too.
             Widening::Refused(obstacle) if is_view => {
                 return Err(JobError::Fatal(format!(
                     "cannot follow the new columns of view {topic}: {obstacle}"
                 )));
             }
-            Widening::Refused(obstacle) => Processed::Rejected(refusal(&reason, &obstacle)),
+            // The view's own columns stay right without a new field, so that need not stop it.
+            Widening::Refused(obstacle) if let AppendError::UnknownField(field) = reason => {
+                versions.current.query.ignore_new_fields(input);
+                versions.warning = Some(format!(
+                    "the view leaves out the new field {field:.100} of {topic}, and any later ones: \
+                     with it, {obstacle}"
+                ));
+                Processed::Records(0)
+            }
+            Widening::Refused(obstacle) => {
+                Processed::Rejected(refusal(&reason.to_string(), &obstacle))
+            }
         })
     }
 
@@ -213,7 +225,7 @@ impl Processor for View {
         current.adopt_limits(outputs);
         let outcome = match current.process(&mut self.cache.store, input, records) {
             Ok(Consumed::Processed(processed)) => Ok(processed),
-            Ok(Consumed::Misfit(reason)) => self.widen(input, &records[0], reason),
+            Ok(Consumed::Misfit(reason)) => self.widen(input, &records[0], &reason),
             Err(error) => Err(error),
         };
 

@@ -44,7 +44,8 @@ pub(crate) struct ViewStatement {
 fn usage() -> QueryError {
     ErrorKind::Syntax.error(
         "expected CREATE [OR REPLACE] MATERIALIZED VIEW [IF NOT EXISTS] name [WITH (option = \
-         'value', ...)] AS SELECT ..., or DROP MATERIALIZED VIEW [IF EXISTS] name",
+         'value', ...)] AS SELECT ..., or DROP MATERIALIZED VIEW [IF EXISTS] name. Put a name with \
+         capitals or hyphens in double quotes",
     )
 }
 

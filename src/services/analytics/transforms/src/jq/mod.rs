@@ -23,8 +23,8 @@ use crate::error::{Fault, LoadError};
 use crate::program::{self, Program};
 
 const NOT_A_RECORD: &str = "each result must be a record, with a value and optionally a key, \
-                            headers, timestamp and topic; to change the value, write `.value |= \
-                            ...`";
+                            headers, timestamp and topic, and no other fields; to change the \
+                            value, write `.value.field = ...` or `.value |= ...`";
 
 /// A compiled expression, with the converters of its keys and values.
 pub(crate) struct JqProgram {

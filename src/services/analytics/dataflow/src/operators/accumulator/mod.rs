@@ -391,7 +391,10 @@ impl AggregateCall {
             (Strategy::Count, _) => Datum::Int(count),
             _ if count == 0 => Datum::Null,
             (Strategy::Sum, true) => Datum::Float(state.float_total()?),
-            (Strategy::Sum, false) => state.partial.clone(),
+            (Strategy::Sum, false) => match state.partial.as_exact().zip(state.places) {
+                Some((sum, places)) => Datum::fraction(sum, places),
+                None => state.partial.clone(),
+            },
             (Strategy::Average(_), true) => Datum::Float(state.float_total()? / count as f64),
             (Strategy::Average(factor), false) => {
                 let sum = state.partial.as_exact().unwrap_or(i256::ZERO);
@@ -471,7 +474,7 @@ impl CallState {
         Ok(())
     }
 
-    /// Returns the sum of doubles, including the operands from when they were still integers.
+    /// Returns the sum of doubles, including the operands from when they were still exact.
     fn float_total(&self) -> Result<f64> {
         let Some(unscaled) = self.partial.as_exact() else {
             return Ok(self.float_sum.as_ref().map_or(0.0, ExactSum::value));
@@ -480,10 +483,12 @@ impl CallState {
         let unit = i256::from(10).wrapping_pow(self.places.unwrap_or(0).unsigned_abs().into());
         let whole = unscaled.wrapping_div(unit).as_i128();
         let rounded = whole as f64;
+        let fraction = unscaled.wrapping_rem(unit).as_i128() as f64 / unit.as_i128() as f64;
 
         let mut total = self.float_sum.clone().unwrap_or_default();
         total.add(rounded, 1)?;
         total.add((whole - rounded as i128) as f64, 1)?;
+        total.add(fraction, 1)?;
         Ok(total.value())
     }
 

@@ -68,13 +68,19 @@ pub(in crate::views) fn keeps_state(old: &ContinuousQuery, new: &ContinuousQuery
         }
     }
 
-    keeps_meaning(&old.logical, &new.logical)
+    let stores_rows = new.dataflow.stateful_operators() > 0 || !new.dataflow.is_append_only;
+    keeps_meaning(&old.logical, &new.logical, stores_rows)
 }
 
 /// Returns whether a query's expressions have the same results for earlier records in both plans.
-pub(super) fn keeps_meaning(old: &LogicalPlan, new: &LogicalPlan) -> Result<bool> {
+/// If the query `stores_rows`, the stored results must also have the same bytes.
+pub(super) fn keeps_meaning(
+    old: &LogicalPlan,
+    new: &LogicalPlan,
+    stores_rows: bool,
+) -> Result<bool> {
     let has_same_divisions = count_integer_divisions(old)? == count_integer_divisions(new)?;
-    Ok(has_same_divisions && typed_calls(old)? == typed_calls(new)?)
+    Ok(has_same_divisions && typed_calls(old, stores_rows)? == typed_calls(new, stores_rows)?)
 }
 
 /// Returns the types of the columns that a query reads, by topic and name.
@@ -90,19 +96,21 @@ pub(super) fn input_types(query: &ContinuousQuery) -> BTreeMap<(String, String),
 }
 
 /// Lists the calls in a plan whose results may depend on their types, together with those types.
-fn typed_calls(plan: &LogicalPlan) -> Result<Vec<String>> {
+fn typed_calls(plan: &LogicalPlan, stores_rows: bool) -> Result<Vec<String>> {
     // The nodes above the last aggregate come first, and store nothing.
     let aggregate = last_aggregate(plan);
-    let mut is_stored = aggregate.is_none();
+    let mut is_stored = stores_rows && aggregate.is_none();
 
     let mut calls = Vec::new();
     plan.apply_with_subqueries(|node| {
-        is_stored |= aggregate.is_some_and(|aggregate| std::ptr::eq(aggregate, node));
+        let is_last_aggregate = aggregate.is_some_and(|aggregate| std::ptr::eq(aggregate, node));
+        is_stored |= is_last_aggregate;
         let scope = merge_schema(&node.inputs());
         node.apply_expressions(|root| {
+            let needs_same_bytes = is_stored && !(is_last_aggregate && is_total(root));
             root.apply(|expr| {
                 calls.extend(typed_call(expr, &scope));
-                if is_stored {
+                if needs_same_bytes {
                     calls.extend(decimal_call(expr, &scope));
                 }
                 Ok(TreeNodeRecursion::Continue)
@@ -113,6 +121,18 @@ fn typed_calls(plan: &LogicalPlan) -> Result<Vec<String>> {
     calls.sort();
     calls.dedup();
     Ok(calls)
+}
+
+/// Returns whether an aggregate keeps only a running total, to which doubles can be added after
+/// decimals.
+fn is_total(mut expr: &Expr) -> bool {
+    while let Expr::Alias(alias) = expr {
+        expr = &alias.expr;
+    }
+    let Expr::AggregateFunction(call) = expr else {
+        return false;
+    };
+    matches!(call.func.name(), "sum" | "avg") && !call.params.distinct
 }
 
 /// Describes a call that computes with decimal fractions, which have other bytes than doubles.

@@ -57,6 +57,8 @@ pub(in crate::views) struct Successor {
     inputs: Option<Inputs>,
     /// The reader of the view's own topic, once the successor has caught up.
     comparison: Option<Inputs>,
+    /// Whether the successor's watermarks have been moved since its last record.
+    has_advanced: bool,
     /// Whether the successor has read all that the current version has.
     has_caught_up: bool,
 }
@@ -83,6 +85,7 @@ impl Successor {
             has_uncommitted: false,
             inputs: None,
             comparison: None,
+            has_advanced: false,
             has_caught_up: false,
         })
     }
@@ -103,12 +106,12 @@ impl Successor {
     }
 
     /// Works for a limited time. The caller must commit before the next turn. `target` has the
-    /// offsets of the current version, whose state is in the namespace `current`.
+    /// offsets of the `current` version.
     pub(in crate::views) fn take_turn(
         &mut self,
         environment: &Environment,
         store: &mut StateStore,
-        current: Namespace,
+        current: &Version,
         target: &Positions,
     ) -> Result<Turn, JobError> {
         let deadline = Instant::now() + TURN;
@@ -116,10 +119,10 @@ impl Successor {
             return self.compare(environment, store, deadline);
         }
 
-        if !self.is_started && !self.start(store, current)? {
+        if !self.is_started && !self.start(store, current.definition.namespace)? {
             return Ok(Turn::Unfinished);
         }
-        self.catch_up(environment, store, target, deadline)
+        self.catch_up(environment, store, current, target, deadline)
     }
 
     /// Starts the dataflow, unless state remains to be copied. Returns whether it has.
@@ -198,6 +201,7 @@ impl Successor {
         &mut self,
         environment: &Environment,
         store: &mut StateStore,
+        current: &Version,
         target: &Positions,
         deadline: Instant,
     ) -> Result<Turn, JobError> {
@@ -206,20 +210,36 @@ impl Successor {
             if self.version.has_work() {
                 self.version.work(store)?;
                 self.has_uncommitted = true;
-            } else if self.has_reached(target) {
-                self.has_caught_up = true;
-                return Ok(Turn::Unfinished);
-            } else {
+            } else if !self.has_reached(target) {
+                self.has_advanced = false;
                 for chunk in self.poll(environment, target)? {
                     if let Some(turn) = self.process(environment, store, &chunk)? {
                         return Ok(turn);
                     }
                 }
+            } else if !self.has_advanced {
+                self.advance_like(current);
+                continue;
+            } else {
+                self.has_caught_up = true;
+                return Ok(Turn::Unfinished);
             }
 
             if self.is_turn_over(store, deadline) {
                 return Ok(Turn::Unfinished);
             }
+        }
+    }
+
+    /// Moves the watermarks as far as those of the `current` version, whose inputs may have been
+    /// silent for long. Otherwise the switch would delete the windows that it has closed last.
+    fn advance_like(&mut self, current: &Version) {
+        self.has_advanced = true;
+        if let Some(inputs) = &mut self.inputs {
+            let dataflow = &mut self.version.query.dataflow;
+            dataflow.inherit_silence(&current.query.dataflow);
+            self.version.advance(inputs);
+            self.has_uncommitted = true;
         }
     }
 
@@ -243,7 +263,11 @@ impl Successor {
                 // Another version can take this one's place only after a commit.
                 Consumed::Misfit(_) if self.has_uncommitted => return Ok(Some(Turn::Unfinished)),
                 Consumed::Misfit(reason) => {
-                    return Ok(Some(Turn::Misfit(input.clone(), first.clone(), reason)));
+                    return Ok(Some(Turn::Misfit(
+                        input.clone(),
+                        first.clone(),
+                        reason.to_string(),
+                    )));
                 }
                 Consumed::Processed(Processed::Records(count)) => count,
                 Consumed::Processed(Processed::Rejected(reason)) => {

@@ -47,13 +47,18 @@ async fn state_is_kept_unless_earlier_records_would_mean_something_else() {
         ("SELECT to_json(o) FROM t", false),
         ("SELECT coalesce(z, '0') FROM t", false),
         ("SELECT max(x * 0.1) FROM t", false),
+        (
+            "SELECT g, sum(x * 1.2), avg(x * 0.1) FROM t GROUP BY g",
+            true,
+        ),
+        ("SELECT sum(DISTINCT x * 1.2) FROM t", false),
     ];
 
     for (sql, is_kept) in cases {
         let old = plan(sql, &[before]).await;
         let new = plan(sql, &[before, after]).await;
         assert_eq!(
-            keeps_meaning(&old, &new).unwrap(),
+            keeps_meaning(&old, &new, true).unwrap(),
             is_kept,
             "{sql}\n{old}\n{new}"
         );

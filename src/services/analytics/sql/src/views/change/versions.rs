@@ -328,14 +328,16 @@ impl Versions {
             )));
         }
 
-        // Reading the input again would give old orders today's prices, or revive expired groups.
+        // Reading the input again would give old orders today's prices, revive expired groups, or
+        // repeat the alerts of closed windows.
         let plan = &change.successor.plan;
-        let depends_on_clock = plan.roles.has_lookup || plan.spec.ttl_ms.is_some();
+        let depends_on_clock =
+            plan.roles.has_lookup || plan.spec.ttl_ms.is_some() || plan.result.emits_on_close;
         let is_accepted = environment.context.setup.accepted_start(topic).is_some();
         if depends_on_clock && !is_accepted {
             return Err(JobError::Fatal(
-                "the view would have to be rebuilt, which changes the earlier results of a lookup \
-                 join or a ttl. To accept that, resume it with --skip-deleted"
+                "the view would have to be rebuilt, which rewrites the final results of a lookup \
+                 join, a ttl or EMIT. To accept that, resume it with --skip-deleted"
                     .to_owned(),
             ));
         }
@@ -379,8 +381,7 @@ impl Versions {
         };
         successor.version.adopt_limits(outputs);
 
-        let current = self.current.definition.namespace;
-        match successor.take_turn(environment, store, current, target)? {
+        match successor.take_turn(environment, store, &self.current, target)? {
             Turn::Unfinished => self.successor = Some(successor),
             Turn::Misfit(input, record, reason) => {
                 self.widen_successor(environment, store, successor, (&input, &record), &reason)?
