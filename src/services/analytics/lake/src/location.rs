@@ -210,8 +210,9 @@ impl Location {
         let create = || self.create(PROBE_NAME, Bytes::from_static(b"\n"));
 
         // The second creation of the same file must fail, and so must the first if the file is left
-        // from an earlier check.
-        if create().await? && create().await? {
+        // from an earlier check. Try a third time before failing, because a writer that publishes a
+        // reload deletes the staging table's directory, and may have done so in between.
+        if create().await? && create().await? && create().await? {
             Err(JobError::Fatal(format!(
                 "{} ignores If-None-Match, which exactly-once delivery needs",
                 self.url
