@@ -17,8 +17,8 @@ const JOBS: usize = 50;
 const INPUT: &str = "quiet";
 /// Longer than the default of `--analytics-suspend-after`.
 const SETTLING_TIME: Duration = Duration::from_secs(15);
-/// Covers several of the fetches with which the service waits for records.
-const MEASURED_TIME: Duration = Duration::from_secs(20);
+/// Covers two of the fetches with which the service waits for records.
+const MEASURED_TIME: Duration = Duration::from_secs(30);
 
 /// Measures the memory of the service with 50 idle jobs, the CPU use of the service and the broker
 /// together, and the duration of the first lookup afterwards.

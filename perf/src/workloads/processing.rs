@@ -143,6 +143,13 @@ pub(crate) fn view(deployment: &mut Deployment, sql: &str) -> Result<Sample> {
         .with(RECORD_RATE, job.records_per_second))
 }
 
+/// Measures [`HOT_KEYS`] as a view that writes each window once, when it closes, as Flink does.
+pub(crate) fn final_hot_keys(deployment: &mut Deployment) -> Result<Sample> {
+    let sql = format!("{HOT_KEYS} EMIT ON WINDOW CLOSE");
+    let job = Job::run(deployment, "views", &["--sql", &sql])?;
+    Ok(Sample::of(CPU_RATE, job.cpu_rate()?).with(RECORD_RATE, job.records_per_second))
+}
+
 /// Measures the peak memory of a view with 10 million keys.
 pub(crate) fn many_keys(deployment: &mut Deployment) -> Result<Sample> {
     let job = Job::run(deployment, "views", &["--sql", TWO_KEYS_PER_ORDER])?;

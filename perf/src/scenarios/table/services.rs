@@ -108,6 +108,13 @@ pub(super) fn transforms_and_views(t: &mut Table<'_>) {
                     .at_least(ratio_min),
             );
     }
+    t.row("view/nexmark-q5/emit", processing::final_hot_keys)
+        .target(
+            metric(processing::CPU_RATE)
+                .over("view/nexmark-q5")
+                .over_metric(processing::FLINK_CPU_RATE)
+                .at_least(1.5),
+        );
     t.row("view/many-keys", processing::many_keys)
         .target(metric(RESIDENT).at_most(f64::from(512 << 20) / 1e6));
     for (name, divisor) in [("view/writes/small", 5), ("view/writes/large", 1)] {

@@ -34,9 +34,9 @@ use crate::login::OwnerLogin;
 use crate::task::Task;
 
 /// The duration of a fetch, and the time between checks of the job's topics.
-const WATCH_INTERVAL: Duration = Duration::from_secs(5);
+const WATCH_INTERVAL: Duration = Duration::from_secs(15);
 /// A job whose topics have gone unchecked for longer than this has not been following them.
-const UNWATCHED_MAX: Duration = Duration::from_secs(10);
+const UNWATCHED_MAX: Duration = Duration::from_secs(20);
 /// The factor by which [`IdleDelay`] can exceed its setting.
 const DELAY_GROWTH_MAX: u32 = 32;
 /// A suspension is worth the following start if it lasts this multiple of the configured delay.
