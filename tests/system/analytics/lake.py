@@ -34,7 +34,9 @@ class Table:
         self.location = self.server.url(self.name) if in_bucket else str(self.directory)
 
     def rows(self):
-        return sorted(self.read().to_pylist(), key=lambda row: (row["_partition"], row["_offset"]))
+        return sorted(
+            self.read().to_pylist(), key=lambda row: (row.get("_topic", ""), row["_partition"], row["_offset"])
+        )
 
     def select(self, *names):
         return sorted(tuple(row[name] for name in names) for row in self.read().to_pylist())
