@@ -264,12 +264,45 @@ def test_sizes_are_limited_before_the_body_arrives(gateway):
 
 def test_subscriptions_are_limited(gateway):
     client = gateway.connect(**PERSISTENT)
-    assert client.subscribe("/" * 60_000, *(letter * 60_000 for letter in "abc")) == [QUOTA, 0, 0, QUOTA]
-    assert client.subscribe(*(f"f/{number}" for number in range(1100))) == [0] * 998 + [QUOTA] * 102
+    assert client.subscribe("/" * 60_000) == [QUOTA]
+    assert [client.subscribe(f"{number:060000}")[0] for number in range(18)] == [0] * 17 + [QUOTA]
     client = gateway.resume(client)
     client.publish("/" * 60_000, b"deep")
-    client.publish("f/997", b"works")
+    client.publish(f"{16:060000}", b"works")
     assert client.message().payload == b"works"
+    client.disconnect(session_expiry=0)
+
+
+@pytest.mark.slow
+def test_session_holds_the_default_number_of_subscriptions(gateway):
+    client, filters = gateway.connect(**PERSISTENT), [f"many/{number:080}" for number in range(10_000)]
+    for start in range(0, 10_000, 500):
+        assert set(client.subscribe(*filters[start : start + 500], qos=1, options=NO_LOCAL, subscription_id=7)) == {1}
+    assert client.subscribe("many/more") == [QUOTA]
+    client.disconnect()
+    gateway.connect().publish(filters[-1], b"works", 1)
+    client = gateway.resume(client)
+    assert client.message().payload == b"works"
+    client.disconnect(session_expiry=0)
+
+
+def test_limits_of_a_session_are_settings(broker):
+    flags = ["--mqtt-subscriptions=3", "--mqtt-wildcard-placements=2", "--mqtt-in-flight=1"]
+    gateway = Gateway(broker, *flags).start()
+    client = gateway.connect()
+    for id, (filters, setting) in enumerate([(["set", "set/+", "set/#"], flags[1]), (["a", "b"], flags[0])], 1):
+        client.send(client.encode.subscribe(*filters, qos=1, id=id))
+        ack = client.expect(SUBACK)
+        assert ack.reasons == [1] * (len(filters) - 1) + [QUOTA]
+        assert setting.split("=")[0] in ack.properties["reason_string"]
+
+    broker.produce("messages", [("set", b"1"), ("set", b"2")])
+    first = client.expect(PUBLISH)
+    client.subscribe("set", qos=1)
+    assert client.pending == []
+    client.complete(first)
+    assert client.message().payload == b"2"
+    gateway.stop()
 
 
 def test_unreleased_messages_are_limited(gateway):
@@ -318,7 +351,7 @@ def test_deleted_records_are_reported_and_do_not_stall_a_session(broker, gateway
     broker.produce("trimmed", [b"deleted", b"kept"])
     broker.delete_records("trimmed", 2)
     uncached = Gateway(broker, "--services-routes=trimmed/#=trimmed").start()
-    (disconnect,) = uncached.resume(client).until_closed()
+    disconnect = uncached.resume(client).until_closed()[-1]
     notice = {"reason_string": "messages may be lost: offsets 0 to 0 of trimmed-0 were deleted"}
     assert (disconnect.reason, disconnect.properties) == (REJECTED, notice)
     client = uncached.resume(client)

@@ -13,6 +13,8 @@ from system.gateways.redis_support import RedisGateway
 from system.harness.deployment import unique
 
 STATE = "_tailwater_mqtt"
+# These tests reach a partition through a name.
+BY_NAME = "--mqtt-partition-by=name"
 any_broker = pytest.mark.brokers("standalone", "kafka")
 
 
@@ -23,7 +25,7 @@ def topic():
 
 @pytest.fixture
 def gateway(broker, topic):
-    gateway = Gateway(broker, f"--services-routes=kept=kept,#={topic}", "--mqtt-state-memory=200KiB").start()
+    gateway = Gateway(broker, f"--services-routes=kept=kept,#={topic}", "--mqtt-state-memory=200KiB", BY_NAME).start()
     yield gateway
     gateway.stop()
 
@@ -180,7 +182,7 @@ def test_unavailable_partition_affects_only_its_publishers(cluster, outage):
         return Counter(it.value() for it in cluster.consume("messages", index))
 
     cluster.start().create_topic("messages", 3, 1)
-    first, second = gateways = [Gateway(cluster).start() for _ in range(2)]
+    first, second = gateways = [Gateway(cluster, BY_NAME).start() for _ in range(2)]
     names = name_in_each_partition(cluster, first.connect())
     leaders = [cluster.leader("messages", index) for index in range(3)]
     victim = cluster.others(cluster.leader(STATE, 0))[0]
@@ -219,7 +221,7 @@ def test_session_resumes_while_a_partition_has_no_leader(cluster, is_reading):
     cluster.start().create_topic("messages", 3, 1)
     cluster.create_topic("other", 1, 3)
     routes = "--services-routes=other=other,#=messages"
-    first, second = (Gateway(cluster, routes).start() for _ in range(2))
+    first, second = (Gateway(cluster, routes, BY_NAME).start() for _ in range(2))
     names = name_in_each_partition(cluster, publisher := first.connect())
     victim = cluster.others(cluster.leader(STATE, 0))[0]
     index = [cluster.leader("messages", it) for it in range(3)].index(victim)

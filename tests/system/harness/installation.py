@@ -37,6 +37,7 @@ GRPCURL = CACHE / "grpcurl-1.9.3"
 RABBITMQ = CACHE / "rabbitmq-4.2"
 SARAMA_VERSION, TOXIPROXY_VERSION = "v1.62.0", "v2.12.0"
 SARAMA = CACHE / f"sarama-{SARAMA_VERSION}-toxiproxy-{TOXIPROXY_VERSION}"
+SPARKPLUG, SPARKPLUG_SOURCE = CACHE / "sparkplug", TESTS / "system/gateways/sparkplug"
 GUESTS = TESTS / "system/analytics/guests"
 
 
@@ -62,10 +63,13 @@ def python(requirements):
     return install
 
 
-def node(directory):
-    for file in (SERVICES / "node").glob("package*.json"):
-        shutil.copy(file, directory)
-    run("npm", "ci", "--silent", cwd=directory)
+def node(source):
+    def install(directory):
+        for file in source.glob("package*.json"):
+            shutil.copy(file, directory)
+        run("npm", "ci", "--silent", cwd=directory)
+
+    return install
 
 
 def go(directory):
@@ -167,7 +171,8 @@ def install_rest():
         "unshare",
     )
     once(VENV.name, [REQUIREMENTS], python(REQUIREMENTS))
-    once("node", [SERVICES / "node/package-lock.json"], node)
+    once("node", [SERVICES / "node/package-lock.json"], node(SERVICES / "node"))
+    once(SPARKPLUG.name, [SPARKPLUG_SOURCE / "package-lock.json"], node(SPARKPLUG_SOURCE))
     once("go", (SERVICES / "go").rglob("*.*"), go)
     once("guests", GUESTS.iterdir(), guests)
     # The templates are built outside the checkout, and so with the default toolchain.

@@ -10,6 +10,21 @@ use tailwater_feed::{Routes, is_valid_name};
 use tailwater_settings::{Settings, SettingsError, size};
 
 use crate::error::{MqttError, Result};
+use crate::session::SubscriptionLimits;
+
+/// The highest values of the limits on a session, with which it still fits into one record.
+const SUBSCRIPTIONS_CEILING: u16 = 20_000;
+const PLACEMENTS_CEILING: u16 = 1024;
+const IN_FLIGHT_CEILING: u16 = 2048;
+
+/// The value of `--mqtt-partition-by`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum PartitionBy {
+    /// The publisher's client ID.
+    Client,
+    /// The MQTT topic name, which is the record's key.
+    Name,
+}
 
 /// The validated settings.
 #[derive(Debug, Serialize, Deserialize)]
@@ -21,6 +36,11 @@ pub(crate) struct MqttConfig {
     pub(crate) session_expiry_max_s: u32,
     /// `--mqtt-state-memory`, if it is set.
     pub(crate) state_bytes_max: Option<u64>,
+    pub(crate) index_bytes_max: u64,
+    pub(crate) partition_by: PartitionBy,
+    pub(crate) subscription_limits: SubscriptionLimits,
+    /// The most unacknowledged messages for one client.
+    pub(crate) in_flight_max: u16,
 }
 
 /// The reason why the value of one of the gateway's keys is invalid.
@@ -28,6 +48,10 @@ pub(crate) struct MqttConfig {
 enum InvalidValue {
     #[error("expected a positive number")]
     NotPositive,
+    #[error("expected a number from 1 to {ceiling}")]
+    OutOfRange { ceiling: u16 },
+    #[error("expected client or name")]
+    NotPartitioning,
     #[error("`{rule}` is not USER=PREFIX with a final /, such as *=devices/%u/")]
     MalformedRule { rule: String },
     #[error("`{user}` has two rules")]
@@ -62,6 +86,21 @@ impl MqttConfig {
             Ok(bytes)
         };
 
+        let index_bytes = settings.parse("mqtt-index-memory", state_bytes)?;
+
+        let partition_by = |text: &str| match text {
+            "client" => Ok(PartitionBy::Client),
+            "name" => Ok(PartitionBy::Name),
+            _ => Err(InvalidValue::NotPartitioning),
+        };
+        let limit = |key, ceiling: u16| {
+            let parsed = settings.parse(key, |text: &str| match text.parse::<u16>() {
+                Ok(number) if (1..=ceiling).contains(&number) => Ok(number),
+                _ => Err(InvalidValue::OutOfRange { ceiling }),
+            });
+            parsed.map(|number| number.expect(HAS_DEFAULT))
+        };
+
         Ok(Self {
             routes: settings
                 .parse("services-routes", routes)?
@@ -74,6 +113,15 @@ impl MqttConfig {
                 .expect(HAS_DEFAULT),
             session_expiry_max_s: expiry.map_or(u32::MAX, NonZeroU32::get),
             state_bytes_max: settings.parse("mqtt-state-memory", state_bytes)?,
+            index_bytes_max: index_bytes.unwrap_or(services_bytes / 16),
+            partition_by: settings
+                .parse("mqtt-partition-by", partition_by)?
+                .expect(HAS_DEFAULT),
+            subscription_limits: SubscriptionLimits {
+                subscriptions_max: limit("mqtt-subscriptions", SUBSCRIPTIONS_CEILING)?.into(),
+                placements_max: limit("mqtt-wildcard-placements", PLACEMENTS_CEILING)?.into(),
+            },
+            in_flight_max: limit("mqtt-in-flight", IN_FLIGHT_CEILING)?,
         })
     }
 }

@@ -48,9 +48,9 @@ impl Instance {
             environment: Arc::clone(environment),
             appender,
             transactions: Transactions::start(environment, &store, &topics),
+            hubs: Hubs::start(environment, &store),
             store,
             topics,
-            hubs: Hubs::new(environment),
             share_workers: ShareWorkers::default(),
             owner_deletions,
         });

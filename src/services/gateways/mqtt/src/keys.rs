@@ -17,6 +17,18 @@ pub(crate) const KEYS: &[Key] = &[
         doc: "Client properties file with the SASL credentials with which the MQTT gateway moves records and stores sessions. Required if the services' listener uses SASL, except with --secure.",
     },
     Key {
+        name: "mqtt-in-flight",
+        shape: "N",
+        default: Some("256"),
+        doc: "Most unacknowledged messages that are sent to one MQTT client, up to 2048. A client's Receive Maximum can lower it.",
+    },
+    Key {
+        name: "mqtt-index-memory",
+        shape: "SIZE",
+        default: None,
+        doc: "Limit on the index of the messages that wait for persistent MQTT sessions. A session whose filters do not fit loses nothing, but reads all records of its absence. At most a quarter of --services-memory. Default: a sixteenth.",
+    },
+    Key {
         name: "mqtt-origins",
         shape: "ORIGIN,...",
         default: None,
@@ -27,6 +39,12 @@ pub(crate) const KEYS: &[Key] = &[
         shape: "USER=PREFIX,...",
         default: None,
         doc: "MQTT topic prefixes to which users are confined, such as `backend=,*=devices/%u/`. The user * stands for all that have no rule, and %u for the user's name. Default: no confinement.",
+    },
+    Key {
+        name: "mqtt-partition-by",
+        shape: "client|name",
+        default: Some("client"),
+        doc: "What chooses the partition of an MQTT message. With `client`, the publisher's client ID does, so its messages stay in order. With `name`, the MQTT topic name does, as a Kafka key would, so only the messages of each name stay in order.",
     },
     Key {
         name: "mqtt-rate-limit",
@@ -45,5 +63,17 @@ pub(crate) const KEYS: &[Key] = &[
         shape: "SIZE",
         default: None,
         doc: "Limit on all stored MQTT sessions and retained messages, which every gateway keeps in memory. The fuller it is, the less one user may hold. At most a quarter of --services-memory. Default: an eighth.",
+    },
+    Key {
+        name: "mqtt-subscriptions",
+        shape: "N",
+        default: Some("10000"),
+        doc: "Most subscriptions of one MQTT session, up to 20000.",
+    },
+    Key {
+        name: "mqtt-wildcard-placements",
+        shape: "N",
+        default: Some("32"),
+        doc: "Most different placements of wildcards in the filters of one MQTT session, up to 1024. a/+/b and c/+ have the same placement, and +/b has another. Each costs a lookup for every message to the session.",
     },
 ];

@@ -15,6 +15,8 @@ use serde::{Deserialize, Serialize};
 use tailwater_client::{Header, Record};
 use tailwater_feed::{Routes, is_valid_name};
 
+use crate::session::Location;
+
 const CONTENT_TYPE: &str = "content-type";
 const CORRELATION_ID: &str = "correlation-id";
 const REPLY_TO: &str = "reply-to";
@@ -25,9 +27,12 @@ const CLIENT_ID: &str = "mqtt.client-id";
 const SIGNATURE: &str = "mqtt.signature";
 const EXPIRY: &str = "mqtt.message-expiry";
 const PAYLOAD_FORMAT: &str = "mqtt.payload-format";
+const AFTER: &str = "mqtt.after";
 /// The prefix of user properties whose names have another meaning as headers.
 const ESCAPE: &str = "mqtt.user.";
 
+/// The most [`Message::predecessors`] that a gateway writes. Further headers are ignored.
+const PREDECESSORS_MAX: usize = 2;
 const FIELD_BYTES_MAX: usize = u16::MAX as usize;
 /// The approximate memory of a message or a property, without its contents.
 const MESSAGE_BYTES: usize = 320;
@@ -49,6 +54,39 @@ fn as_string(bytes: &[u8]) -> Option<&str> {
     str::from_utf8(bytes)
         .ok()
         .filter(|text| is_valid_string(text))
+}
+
+/// Returns the header that names one of a message's [`Message::predecessors`].
+pub(crate) fn predecessor_header(Location { partition, offset }: Location) -> Header {
+    Header {
+        key: AFTER.into(),
+        value: Some(format!("{partition}:{offset}").into()),
+    }
+}
+
+/// Parses the value of a [`predecessor_header`].
+fn parse_predecessor(text: &str) -> Option<Location> {
+    let (partition, offset) = text.split_once(':')?;
+    Some(Location {
+        partition: partition.parse().ok()?,
+        offset: offset.parse().ok()?,
+    })
+}
+
+/// Returns the name of a record's message: its key if that is a valid name of the route, and
+/// otherwise a name that the route supplies.
+pub(crate) fn name_of<'a>(routes: &'a Routes, topic: &'a str, record: &'a Record) -> &'a str {
+    let key = record
+        .key
+        .as_deref()
+        .filter(|key| as_string(key).is_some_and(is_valid_name));
+    routes.name_of(topic, key)
+}
+
+/// Returns whether a record's message certainly has QoS 0, without converting the record.
+pub(crate) fn has_qos_0(record: &Record) -> bool {
+    let last = record.headers.iter().rfind(|header| header.key == QOS);
+    last.is_some_and(|header| header.value.as_deref() == Some(b"0".as_slice()))
 }
 
 /// An application message. It is part of the stored format.
@@ -73,6 +111,10 @@ pub(crate) struct Message {
     pub(crate) response_topic: Option<String>,
     pub(crate) correlation_data: Option<Bytes>,
     pub(crate) user_properties: Vec<(String, String)>,
+    /// The earlier messages with this name in other partitions, which subscribers must get first.
+    /// Only a message from a record has any, and any producer can forge them.
+    #[serde(skip)]
+    pub(crate) predecessors: Vec<Location>,
 }
 
 impl Message {
@@ -101,6 +143,7 @@ impl Message {
             user_properties: pairs
                 .map(|(name, value)| (name.to_string(), value.to_string()))
                 .collect(),
+            predecessors: Vec::new(),
         }
     }
 
@@ -229,15 +272,9 @@ impl Message {
     /// Converts any record, and omits the headers that MQTT cannot carry. Copies the data, to free
     /// the fetch's buffer.
     pub(crate) fn from_record(routes: &Routes, topic: &Arc<str>, record: &Record) -> Self {
-        // Use the key as the MQTT topic name only if it is a valid name. Otherwise the route
-        // supplies a name.
-        let key = record
-            .key
-            .as_deref()
-            .filter(|key| as_string(key).is_some_and(is_valid_name));
         let mut message = Self {
             topic: Arc::clone(topic),
-            name: routes.name_of(topic, key).to_owned(),
+            name: name_of(routes, topic, record).to_owned(),
             payload: Bytes::copy_from_slice(record.value.as_deref().unwrap_or_default()),
             // Without a QoS header, the subscription's QoS applies.
             qos: 2,
@@ -271,6 +308,11 @@ impl Message {
             (RETAIN, Some(text)) => self.retain = text == "1",
             (EXPIRY, Some(text)) => self.expiry_s = text.parse().ok(),
             (PAYLOAD_FORMAT, Some(text)) => self.is_utf8 = text == "1",
+            (AFTER, Some(text)) => {
+                if self.predecessors.len() < PREDECESSORS_MAX {
+                    self.predecessors.extend(parse_predecessor(text));
+                }
+            }
             (_, Some(text)) => {
                 let name = key.strip_prefix(ESCAPE).unwrap_or(key);
                 self.user_properties

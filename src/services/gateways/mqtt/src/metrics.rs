@@ -14,6 +14,9 @@ pub(crate) struct Metrics {
     pub(crate) gaps: Counter,
     pub(crate) throttled_packets: Counter,
     pub(crate) fallback_fetches: Counter,
+    pub(crate) fallback_records: Counter,
+    pub(crate) examined_records: Counter,
+    pub(crate) indexed_records: Counter,
     pub(crate) queues: QueueMetrics,
 }
 
@@ -47,6 +50,18 @@ impl Metrics {
             ),
             queues: QueueMetrics::new(context),
             fallback_fetches: counter("fallback_fetches", "Fetches for sessions that are behind"),
+            fallback_records: counter(
+                "fallback_records",
+                "Records that were fetched for sessions that are behind",
+            ),
+            examined_records: counter(
+                "examined_records",
+                "Records that connections have compared with their filters",
+            ),
+            indexed_records: counter(
+                "indexed_records",
+                "Records that were matched with the filters of stored sessions",
+            ),
         }
     }
 }

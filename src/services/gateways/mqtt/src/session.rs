@@ -19,25 +19,25 @@
 //! The types that derive `Serialize` are stored in the *state topic*, the Kafka topic that all
 //! gateways share, so their fields are part of a stored format.
 
+mod subscription_set;
+
+use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::{NonZeroU16, NonZeroU32};
 use std::sync::Arc;
 
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
-use tailwater_feed::{is_valid_filter, is_valid_name, matches};
+use tailwater_feed::{is_valid_filter, is_valid_name};
 use tailwater_security::random_bytes;
+
+pub(crate) use subscription_set::{SubscriptionLimits, SubscriptionSet};
 
 use crate::error::{MqttError, Result};
 use crate::message::Message;
 use crate::store::RESOURCE_PREFIX;
 
-const SHARE_PREFIX: &str = "$share/";
-const SHARE_NAME_BYTES_MAX: usize = 128;
-const LEVELS_MAX: usize = 256;
-const SUBSCRIPTIONS_MAX: usize = 1000;
-/// The total length of a session's filters, which keeps its record small.
-const FILTERS_BYTES_MAX: usize = 128 << 10;
+pub(crate) const SHARE_PREFIX: &str = "$share/";
 /// The approximate memory for one level of a filter in a hub.
 const LEVEL_BYTES: usize = 384;
 /// The [`Session::pending_bytes`] at which subscriptions are rejected. This is half of the largest
@@ -45,12 +45,16 @@ const LEVEL_BYTES: usize = 384;
 const PENDING_BYTES_MAX: usize = 2 << 20;
 /// The most bytes of an integer in CBOR.
 const INTEGER_BYTES: usize = 9;
-/// The most [`WildcardLayouts`] of one session.
-const LAYOUTS_MAX: usize = 32;
 
 /// A valid topic filter, possibly that of a shared subscription.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct Filter(Arc<str>);
+
+impl Borrow<str> for Filter {
+    fn borrow(&self) -> &str {
+        &self.0
+    }
+}
 
 /// The parts of a shared subscription's filter, `$share/NAME/PATTERN`.
 #[derive(Default)]
@@ -110,54 +114,6 @@ impl Filter {
     }
 }
 
-/// The distinct placements of wildcards in a session's filters.
-///
-/// For example, `a/+/c` and `x/+/y` have the same layout, and `+/b/c` has another. Two patterns
-/// with the same layout match different names, so the number of layouts limits the subscriptions
-/// that one message matches.
-pub(crate) struct WildcardLayouts(BTreeSet<Vec<Wildcard>>);
-
-/// A `+` or `#` in a filter.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Wildcard {
-    level: usize,
-    is_multi_level: bool,
-}
-
-impl WildcardLayouts {
-    pub(crate) fn of(session: &Session) -> Self {
-        let subscriptions = session.subscriptions.iter();
-        Self(
-            subscriptions
-                .map(|subscription| Self::layout(&subscription.filter))
-                .collect(),
-        )
-    }
-
-    fn layout(filter: &Filter) -> Vec<Wildcard> {
-        let levels = filter.pattern().split('/').enumerate();
-        levels
-            .filter(|(_, text)| ["+", "#"].contains(text))
-            .map(|(level, text)| Wildcard {
-                level,
-                is_multi_level: text == "#",
-            })
-            .collect()
-    }
-
-    /// Adds a filter's layout. Fails if there would be too many.
-    pub(crate) fn add(&mut self, filter: &Filter) -> Result<()> {
-        let layout = Self::layout(filter);
-        if self.0.len() >= LAYOUTS_MAX && !self.0.contains(&layout) {
-            return Err(MqttError::Quota(
-                "different placements of wildcards in one session",
-            ));
-        }
-        self.0.insert(layout);
-        Ok(())
-    }
-}
-
 /// An offset for each partition of a topic. Partitions that were added later are at 0.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Offsets(pub(crate) Vec<i64>);
@@ -165,6 +121,14 @@ pub(crate) struct Offsets(pub(crate) Vec<i64>);
 impl Offsets {
     pub(crate) fn of(&self, partition: usize) -> i64 {
         self.0.get(partition).copied().unwrap_or(0)
+    }
+
+    /// Changes a partition's offset. Any partitions that this adds before it are at 0.
+    pub(crate) fn set(&mut self, partition: usize, offset: i64) {
+        if partition >= self.0.len() {
+            self.0.resize(partition + 1, 0);
+        }
+        self.0[partition] = offset;
     }
 
     /// Returns whether no partition is behind `other`.
@@ -200,13 +164,17 @@ impl Location {
     }
 }
 
-/// A subscription with its options.
+/// A subscription with its options. Those that are not set are not stored, because a session can
+/// have thousands of subscriptions.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Subscription {
     pub(crate) filter: Filter,
     pub(crate) qos: u8,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) no_local: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) retain_as_published: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) id: Option<NonZeroU32>,
 }
 
@@ -344,7 +312,7 @@ pub(crate) struct Session {
     /// so that the client can resume with the same will when its user has no room.
     #[serde(default)]
     pub(crate) will_room_bytes: usize,
-    pub(crate) subscriptions: Vec<Subscription>,
+    pub(crate) subscriptions: SubscriptionSet,
     pub(crate) topics: Vec<TopicProgress>,
     /// The IDs of incoming QoS 2 messages that are written and not released.
     pub(crate) received: BTreeSet<NonZeroU16>,
@@ -410,9 +378,16 @@ impl Session {
     }
 
     pub(crate) fn subscription(&self, filter: &Filter) -> Option<&Subscription> {
+        self.subscriptions.get(filter)
+    }
+
+    /// Returns the filters whose messages wait in their Kafka topics while the client is away.
+    /// Those of shared subscriptions wait in a share group instead, and QoS 0 is not queued.
+    pub(crate) fn queued_filters(&self) -> impl Iterator<Item = &Filter> {
         self.subscriptions
             .iter()
-            .find(|subscription| subscription.filter == *filter)
+            .filter(|subscription| subscription.qos > 0 && !subscription.filter.is_shared())
+            .map(|subscription| &subscription.filter)
     }
 
     /// Returns the memory that is charged for a will.
@@ -478,39 +453,13 @@ impl Session {
         Ok(())
     }
 
-    /// Fails if a further subscription would exceed a limit.
-    pub(crate) fn check_room_for(&self, filter: &Filter) -> Result<()> {
-        let bytes: usize = self
-            .subscriptions
-            .iter()
-            .map(|subscription| subscription.filter.0.len())
-            .sum();
-        if self.subscriptions.len() >= SUBSCRIPTIONS_MAX
-            || bytes + filter.0.len() > FILTERS_BYTES_MAX
-        {
-            return Err(MqttError::Quota("subscriptions of one session"));
-        }
-
-        let has_long_share_name = filter
-            .split()
-            .is_some_and(|shared| shared.name.len() > SHARE_NAME_BYTES_MAX);
-        if filter.0.split('/').count() > LEVELS_MAX || has_long_share_name {
-            return Err(MqttError::Quota(
-                "levels of a filter or bytes of a share name",
-            ));
-        }
-        Ok(())
-    }
-
     /// Adds or replaces a subscription.
     pub(crate) fn subscribe(&mut self, subscription: Subscription) {
         if subscription.no_local {
             self.signing_key
                 .get_or_insert_with(|| u128::from_be_bytes(random_bytes()));
         }
-        self.subscriptions
-            .retain(|existing| existing.filter != subscription.filter);
-        self.subscriptions.push(subscription);
+        self.subscriptions.insert(subscription);
     }
 
     /// Removes a subscription, and returns whether it existed.
@@ -522,11 +471,7 @@ impl Session {
                 .retain(|(started, _)| started != filter);
             progress.scans.retain(|scan| scan.filter != *filter);
         }
-
-        let count_before = self.subscriptions.len();
-        self.subscriptions
-            .retain(|subscription| subscription.filter != *filter);
-        self.subscriptions.len() < count_before
+        self.subscriptions.remove(filter)
     }
 
     /// Returns how to send a record, or `None` if no unshared subscription takes it. `topic` is an
@@ -546,12 +491,9 @@ impl Session {
         };
 
         let mut selected: Option<SendOptions> = None;
-        for subscription in &self.subscriptions {
+        for subscription in self.subscriptions.matching(&message.name) {
             let filter = &subscription.filter;
-            if filter.is_shared()
-                || (subscription.no_local && is_own)
-                || !matches(filter.pattern(), &message.name)
-            {
+            if subscription.no_local && is_own {
                 continue;
             }
 
@@ -571,10 +513,27 @@ impl Session {
                     merged.qos = merged.qos.max(options.qos);
                     merged.retain |= options.retain;
                     merged.subscription_ids.extend(options.subscription_ids);
+                    merged.subscription_ids.sort_unstable();
                 }
             }
         }
         selected
+    }
+
+    /// Returns whether a record was written before all subscriptions that match it were made.
+    pub(crate) fn is_before_subscriptions(
+        &self,
+        topic: usize,
+        location: Location,
+        message: &Message,
+    ) -> bool {
+        let progress = &self.topics[topic];
+        let mut matching = self.subscriptions.matching(&message.name);
+        matching.all(|subscription| {
+            let mut starts = progress.starts.iter().chain(&progress.unretained_starts);
+            starts
+                .any(|(filter, start)| *filter == subscription.filter && location.is_before(start))
+        })
     }
 
     /// Returns the next packet ID that is neither in flight nor `is_taken`.

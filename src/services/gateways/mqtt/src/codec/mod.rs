@@ -46,6 +46,10 @@ const WILL_QOS_AND_RETAIN: u8 = 0x38;
 const PASSWORD: u8 = 0x40;
 const USER: u8 = 0x80;
 
+/// The bit of the protocol level with which a Mosquitto bridge identifies itself in MQTT 3. See
+/// `try_private` in `mosquitto.conf(5)`.
+const BRIDGE: u8 = 0x80;
+
 /// The protocol version. MQTT 3.1 is treated as 3.1.1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Version {
@@ -58,6 +62,8 @@ pub(crate) enum Version {
 pub(crate) struct Codec {
     /// `None` until a CONNECT names it.
     pub(crate) version: Option<Version>,
+    /// Whether the CONNECT had the [`BRIDGE`] bit.
+    is_bridge: bool,
     /// The client's Maximum Packet Size.
     send_bytes_max: Option<usize>,
     /// Whether the client has set Request Problem Information to 0.
@@ -124,6 +130,22 @@ fn skip_connect_fields(input: &[u8], level: u8, flags: u8) -> Option<&[u8]> {
     Some(rest)
 }
 
+/// Clears the [`BRIDGE`] bit in the body of an MQTT 3 CONNECT, and returns whether it was set.
+fn take_bridge_bit(body: &mut [u8]) -> bool {
+    // The protocol level follows the protocol name.
+    let Some(rest) = skip_field(body) else {
+        return false;
+    };
+    let level_at = body.len() - rest.len();
+    match body.get_mut(level_at) {
+        Some(level) if [BRIDGE | 3, BRIDGE | 4].contains(level) => {
+            *level &= !BRIDGE;
+            true
+        }
+        _ => false,
+    }
+}
+
 /// Fails with [`MqttError::Malformed`] unless a condition holds.
 fn require(is_well_formed: bool) -> Result<()> {
     if is_well_formed {
@@ -172,13 +194,16 @@ impl Codec {
         if bytes > bytes_max {
             return Err(MqttError::TooLarge);
         }
-        let Some(body) = input.get(header_bytes..bytes) else {
+        let Some(body) = input.get_mut(header_bytes..bytes) else {
             return Ok(None);
         };
 
         // Make the checks that need the raw bytes.
         match (kind, self.version) {
-            (CONNECT, _) => self.read_connect_header(body)?,
+            (CONNECT, _) => {
+                self.is_bridge = take_bridge_bit(body);
+                self.read_connect_header(body)?;
+            }
             (PINGREQ, _) | (DISCONNECT, Some(Version::V3)) => require(body.is_empty())?,
             (SUBSCRIBE, Some(Version::V3)) => require(has_valid_v3_options(body))?,
             _ => {}
@@ -197,7 +222,7 @@ impl Codec {
             let decoded = v3::Codec::default()
                 .decode(input)
                 .map_err(|error| decode_error(&error))?;
-            decoded.and_then(|(packet, _)| upgrade(packet))
+            decoded.and_then(|(packet, _)| upgrade(packet, self.is_bridge))
         };
         let packet = packet.ok_or(MqttError::Malformed)?;
 

@@ -10,11 +10,18 @@ use rmqtt_codec::v3;
 use rmqtt_codec::v5::{self, Packet};
 
 use super::{publish_ack, release_ack};
+use crate::session::SHARE_PREFIX;
 
 /// Converts a client's packet. Returns `None` for those that only servers send.
-pub(super) fn upgrade(packet: v3::Packet) -> Option<Packet> {
-    let options = |qos| v5::SubscriptionOptions {
+///
+/// A bridge's subscriptions get the options that a bridge would choose in MQTT 5: it must not get
+/// its own messages back, and it must learn which messages to retain.
+pub(super) fn upgrade(packet: v3::Packet, is_bridge: bool) -> Option<Packet> {
+    let options = |filter: &str, qos| v5::SubscriptionOptions {
         qos,
+        // A shared subscription cannot have No Local (MQTT 5, section 3.8.3.1).
+        no_local: is_bridge && !filter.starts_with(SHARE_PREFIX),
+        retain_as_published: is_bridge,
         ..Default::default()
     };
     Some(match packet {
@@ -37,7 +44,7 @@ pub(super) fn upgrade(packet: v3::Packet) -> Option<Packet> {
             user_properties: Vec::new(),
             topic_filters: topic_filters
                 .into_iter()
-                .map(|(filter, qos)| (filter, options(qos)))
+                .map(|(filter, qos)| (filter.clone(), options(&filter, qos)))
                 .collect(),
         }),
         v3::Packet::Unsubscribe {

@@ -60,7 +60,8 @@ fn validates_connect() {
         ("minimal",                     5, 0x02, b"\0\0\x01c",                      SUCCESS),
         ("level of MQIsdp",             3, 0x02, b"\0\x01c",                        UNSUPPORTED_VERSION),
         ("future level",                6, 0x02, b"\0\0\x01c",                      UNSUPPORTED_VERSION),
-        ("bridge extension",         0x84, 0x02, b"\0\x01c",                        UNSUPPORTED_VERSION),
+        ("bridge extension",         0x84, 0x02, b"\0\x01c",                        SUCCESS),
+        ("bridge bit in MQTT 5",     0x85, 0x02, b"\0\0\x01c",                      UNSUPPORTED_VERSION),
         ("reserved flag",               4, 0x03, b"\0\x01c",                        MALFORMED),
         ("reserved flag",               5, 0x03, b"\0\0\x01c",                      MALFORMED),
         ("no client ID",                4, 0x02, b"",                               MALFORMED),
@@ -107,6 +108,7 @@ fn connection_begins_with_exactly_one_connect() {
     #[rustfmt::skip]
     let rows: &[(Option<Version>, u8, &[u8], u8)] = &[
         (None,              CONNECT, b"\0\x06MQIsdp\x03\x02\0\0\0\x01c", SUCCESS),
+        (None,              CONNECT, b"\0\x06MQIsdp\x83\x02\0\0\0\x01c", SUCCESS),
         (None,              CONNECT, b"\0\x06MQIsdp\x04\x02\0\0\0\x01c", UNSUPPORTED_VERSION),
         (None,              CONNECT, b"\0\x04mqtt\x04\x02\0\0\0\x01c",   MALFORMED),
         (None,              CONNECT, b"\0\x04MQTT\x04\x02\0",            MALFORMED),

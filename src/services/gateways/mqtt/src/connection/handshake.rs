@@ -38,8 +38,6 @@ use crate::transport::Transport;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const CLIENT_ID_BYTES_MAX: usize = 1024;
-/// The most unacknowledged messages for one client.
-const WINDOW_MAX: u16 = 256;
 /// The most messages of shared subscriptions that one client holds.
 const LEASES_MAX: u16 = 16;
 
@@ -134,10 +132,10 @@ pub(super) fn client_id_of(connect: &Connect) -> Result<Arc<str>> {
 }
 
 /// Returns the most unacknowledged messages for a client: its Receive Maximum, up to
-/// [`WINDOW_MAX`].
-pub(super) fn window_size(connect: &Connect) -> u16 {
+/// `in_flight_max`.
+pub(super) fn window_size(connect: &Connect, in_flight_max: u16) -> u16 {
     let receive_max = connect.receive_max.map_or(u16::MAX, NonZeroU16::get);
-    receive_max.min(WINDOW_MAX)
+    receive_max.min(in_flight_max)
 }
 
 /// Verifies the credentials, and counts the connection against its user's limit.
@@ -168,7 +166,7 @@ async fn accept(
 ) -> Result<Accepted> {
     let client_id = client_id_of(connect)?;
     let will = authorize_will(connect, &client_id, &device)?;
-    let mut window = window_size(connect);
+    let mut window = window_size(connect, gateway.environment.config.in_flight_max);
     let mailbox = Mailbox::new(window.min(LEASES_MAX).into());
     let peer = Box::pin(claim(gateway, &client_id, device, mailbox)).await?;
 

@@ -30,6 +30,8 @@ mod packets;
 mod peer;
 mod sender;
 mod subscriptions;
+mod waits;
+mod window;
 
 use crate::message::Message;
 use std::net::IpAddr;
@@ -51,8 +53,10 @@ use handshake::Accepted;
 use inbound::Inbound;
 use outbox::Outbox;
 use peer::Peer;
-use sender::{Pause, Sender, Window};
+use sender::{Pause, Sender};
 use subscriptions::Subscriptions;
+use waits::PredecessorWaits;
+use window::Window;
 
 use crate::access::RATE_UNIT_BYTES;
 use crate::codec::{Decoded, PACKET_BYTES_MAX};
@@ -154,7 +158,8 @@ struct Connection {
     footprint: Footprint,
     /// The write of the current batch.
     writing: Option<BoxFuture<'static, Written>>,
-    /// At most one task, which loads a page if one is needed and then waits for a turn of the user.
+    /// At most one task, which waits for a page or the index if need be, and then for a turn of the
+    /// user.
     loading: JoinSet<Result<Turn>>,
     /// Whether the session is in the state topic: it is persistent, or has a will or a shared
     /// subscription.
@@ -201,6 +206,7 @@ impl Connection {
                 size: accepted.window,
                 leases: Vec::new(),
                 next_source: 0,
+                waits: PredecessorWaits::default(),
             },
             session: accepted.session,
             subscriptions: accepted.subscriptions,
@@ -351,7 +357,12 @@ impl Connection {
             self.has_acknowledgements = false;
         }
 
-        let next = silent_at.map_or(self.next_checkpoint, |at| at.min(self.next_checkpoint));
+        let mut next = silent_at.map_or(self.next_checkpoint, |at| at.min(self.next_checkpoint));
+        if let Some(wake_ms) = self.window.waits.wake_ms {
+            let remaining = Duration::from_millis(wake_ms.saturating_sub(now_ms()));
+            next = next.min(Instant::now() + remaining);
+        }
+
         // Close the connection after a gap. Only DISCONNECT and CONNACK can tell the client of it.
         match &self.session.gap {
             Some(gap) if now >= self.next_gap_report => Err(MqttError::Gap(Arc::clone(gap))),
@@ -409,28 +420,36 @@ impl Connection {
             postponed: Vec::new(),
         };
 
-        // A sender that can continue always needs a turn, and may need a page too.
-        let page_load = match sender.run() {
+        // A sender that can continue always needs a turn, and may need more before that.
+        let pause = match sender.run() {
             Ok(()) | Err(Pause::ClientFull) => return,
-            // A page or a turn has already been requested.
+            // A turn has already been requested.
             Err(_) if !self.loading.is_empty() => return,
-            Err(Pause::NeedsTurn) => None,
-            Err(Pause::NeedsPage(topic, location)) => {
-                self.subscriptions.listener(topic).map(|listener| {
-                    let principal = Arc::clone(&self.peer.principal);
-                    let page = Box::pin(Arc::clone(&listener.hub).load(principal, location));
-                    (topic, page)
-                })
+            Err(pause) => pause,
+        };
+        let hub = match pause {
+            Pause::NeedsPage(topic, _) | Pause::NeedsIndex(topic, _) => {
+                let listener = self.subscriptions.listener(topic);
+                listener.map(|listener| Arc::clone(&listener.hub))
             }
+            Pause::NeedsTurn | Pause::ClientFull => None,
         };
 
         // Load and wait in a task, so that the connection keeps handling packets meanwhile.
+        let principal = Arc::clone(&self.peer.principal);
         let limits = Arc::clone(self.peer.device.limits());
         self.loading.spawn(async move {
-            let loaded = match page_load {
-                Some((topic, page)) => page.await?.map(|page| LoadedPage { topic, page }),
-                None => None,
-            };
+            let mut loaded = None;
+            match (pause, hub) {
+                (Pause::NeedsPage(topic, request), Some(hub)) => {
+                    let page = Box::pin(hub.load(principal, request)).await?;
+                    loaded = page.map(|page| LoadedPage { topic, page });
+                }
+                (Pause::NeedsIndex(_, location), Some(hub)) => {
+                    hub.index.until_indexed(location).await;
+                }
+                _ => {}
+            }
             limits.take_turn().await;
             Ok(Turn { loaded })
         });
@@ -448,18 +467,16 @@ impl Connection {
             .inbound
             .begin(&mut self.session.received, self.outbox.codec.version);
         let has_session = must_store || (batch.changes_session && self.session.is_persistent());
+        let messages: Vec<Message> = batch.messages.into_iter().cloned().collect();
 
         // A batch needs no transaction unless it also writes to the state topic.
-        if !has_session && !batch.messages.iter().any(|message| message.retain) {
-            let messages = batch.messages.iter();
-            let records = messages.map(|message| (Arc::clone(&message.topic), message.to_record()));
+        if !has_session && !messages.iter().any(|message| message.retain) {
             let written = Arc::clone(&self.peer.instance.appender)
-                .publish(records.collect(), Arc::clone(&self.peer.principal));
+                .publish(messages, Arc::clone(&self.peer.principal));
             self.writing = Some(written.map(Written::Separately).boxed());
             return Ok(());
         }
 
-        let messages: Vec<Message> = batch.messages.into_iter().cloned().collect();
         let message_count = messages.len();
         let mut reservations = batch.reservations;
         let mut record = None;

@@ -26,7 +26,7 @@ use crate::codec::{release_ack, release_not_found};
 use crate::delivery::open_share;
 use crate::error::{MqttError, Result};
 use crate::message::Message;
-use crate::session::{Awaited, Filter, Session, Subscription, WildcardLayouts};
+use crate::session::{Awaited, Filter, Session, Subscription};
 use crate::store::{Part, Reservation, SessionSize, subscription_bytes};
 
 /// The lowest reason code that reports a failure (MQTT 5, section 2.4).
@@ -203,7 +203,6 @@ impl Connection {
         let mut status = Vec::new();
         let mut reason_string = None;
         let mut attached = Vec::new();
-        let mut layouts = WildcardLayouts::of(&self.session);
         for RequestedSubscription {
             subscription,
             retain_handling,
@@ -212,7 +211,7 @@ impl Connection {
             let granted =
                 SubscribeAckReason::try_from(subscription.qos).expect("a QoS is a reason code");
             let subscribed = self
-                .subscribe(subscription, retain_handling, &mut attached, &mut layouts)
+                .subscribe(subscription, retain_handling, &mut attached)
                 .await;
             match subscribed {
                 Ok(()) => status.push(granted),
@@ -256,7 +255,6 @@ impl Connection {
         subscription: Subscription,
         handling: RetainHandling,
         attached: &mut Vec<Arc<str>>,
-        layouts: &mut WildcardLayouts,
     ) -> Result<()> {
         let filter = subscription.filter.clone();
         let topics = self.peer.device.authorize_read(filter.pattern())?;
@@ -268,11 +266,11 @@ impl Connection {
         self.session.check_pending()?;
         let is_new = self.session.subscription(&filter).is_none();
         if is_new {
-            self.session.check_room_for(&filter)?;
-            layouts.add(&filter)?;
+            let limits = self.peer.instance.environment.config.subscription_limits;
+            self.session.subscriptions.check_room_for(&filter, limits)?;
             self.subscriptions.bytes += filter.bytes() * topics.len();
             self.update_footprint()?;
-            if self.is_stored || filter.is_shared() {
+            if self.session.is_persistent() || filter.is_shared() {
                 let mut size = SessionSize::of(self.peer.claim.name(), &self.session);
                 size.content += subscription_bytes(&filter);
                 self.admission.admit(&self.peer, size)?;
@@ -322,6 +320,7 @@ impl Connection {
         self.subscriptions.join(&self.peer, filter, group)?;
         self.session.subscribe(subscription);
         self.is_stored = true;
+        self.must_store = true;
         self.store_subscriptions().await
     }
 
@@ -335,7 +334,9 @@ impl Connection {
 
         let mut status = Vec::new();
         for filter in filters {
-            status.push(if self.subscriptions.remove(&mut self.session, &filter) {
+            let has_existed = self.subscriptions.remove(&mut self.session, &filter);
+            self.must_store |= has_existed && filter.is_shared();
+            status.push(if has_existed {
                 UnsubscribeAckReason::Success
             } else {
                 UnsubscribeAckReason::NoSubscriptionExisted
@@ -358,10 +359,13 @@ impl Connection {
     }
 
     /// Updates the session after a change of its subscriptions, and waits until it is stored.
+    ///
+    /// A session that ends with its connection is stored only if the caller has asked for that,
+    /// because other gateways need none of its subscriptions but the shared ones.
     async fn store_subscriptions(&mut self) -> Result<()> {
         self.subscriptions.measure();
         self.subscriptions.checkpoint(&mut self.session);
-        self.must_store |= self.is_stored;
+        self.must_store |= self.session.is_persistent();
         self.complete_writes().await
     }
 }

@@ -14,6 +14,7 @@ use crate::error::{MqttError, Result};
 use crate::instance::Instance;
 use crate::mailbox::Mailbox;
 use crate::message::Message;
+use crate::session::Location;
 use crate::store::{Claim, Part, Reservation, Retained};
 use crate::write::AtomicWrite;
 
@@ -69,6 +70,15 @@ impl Peer {
         let has_users = self.instance.environment.context.requires_credentials();
         retained.message.client_id == self.client_id
             && (!has_users || retained.principal == self.principal)
+    }
+
+    /// Returns whether a newer message with the same name is retained in another partition.
+    pub(super) fn is_replaced_elsewhere(&self, message: &Message, location: Location) -> bool {
+        let current = self.instance.store.table().retained(&message.name);
+        current.is_some_and(|current| {
+            current.location.partition != location.partition
+                && current.message.timestamp_ms > message.timestamp_ms
+        })
     }
 
     /// Logs that the session may have missed messages, and notes that for the client in the

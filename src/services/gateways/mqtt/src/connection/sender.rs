@@ -9,13 +9,14 @@
 //!   connections, gives this connection's *listener* a *backlog* of offsets that may match its
 //!   filters. The messages themselves are in the hub's *pages*, which are cached ranges of a
 //!   partition. A new subscription also has a *scan*, one pass over the retained messages.
+//!   A resumed session skips the records of its absence that the topic's *index* rules out.
 //! - The shared subscriptions together are the last source. Their messages arrive as *leases*,
 //!   which go to another client unless this client accepts them.
 //!
 //! Matching costs CPU time, so a round counts its work. A little work is always allowed. For more,
 //! the round needs a *turn*, a share of CPU time for which all connections of the user queue. A
-//! round that needs a turn, or a page that is not in memory, returns a [`Pause`]. The connection
-//! waits for what is missing, and starts a new round.
+//! round that needs a turn, a page that is not in memory or the index returns a [`Pause`]. The
+//! connection waits for what is missing, and starts a new round.
 
 use std::num::NonZeroU16;
 use std::ops::Range;
@@ -28,9 +29,10 @@ use tailwater_service::lock;
 
 use super::outbox::{Outbox, SendTime};
 use super::subscriptions::Subscriptions;
+use super::window::{SentLease, Window};
 use super::{LoadedPage, Peer};
 use crate::codec::release_ack;
-use crate::delivery::{Lease, Listener, Page, PartitionRange, Suspended};
+use crate::delivery::{AbsenceStep, Listener, Page, PageRequest, PartitionRange, Suspended};
 use crate::message::Message;
 use crate::session::{Awaited, Delivery, InFlight, Location, SendOptions, Session};
 
@@ -40,6 +42,8 @@ const TURN_WORK_MAX: usize = 4096;
 const FREE_WORK_MAX: usize = 256;
 /// The bytes of a name, a filter or a signed payload that count as one more comparison.
 const WORK_UNIT_BYTES: usize = 64;
+/// The records that are fetched to repeat an unacknowledged message, in case others follow it.
+const RESEND_RECORDS: i64 = 64;
 /// The [`Session::in_flight_bytes`] at which new messages wait, which keeps the session's record
 /// small.
 const IN_FLIGHT_BYTES_MAX: usize = 256 << 10;
@@ -51,37 +55,10 @@ pub(super) enum Pause {
     ClientFull,
     /// There may be more to send, in a new round that has a turn.
     NeedsTurn,
-    /// The page with this record is needed. The number is an index of [`Session::topics`].
-    NeedsPage(usize, Location),
-}
-
-/// The flow control of outgoing messages. Unlike the session, it ends with the connection.
-pub(super) struct Window {
-    /// The client's Receive Maximum, or less.
-    pub(super) size: usize,
-    /// The unacknowledged messages of shared subscriptions.
-    pub(super) leases: Vec<SentLease>,
-    /// The source to read next: an index of [`Session::topics`], or their count for the shared
-    /// subscriptions.
-    pub(super) next_source: usize,
-}
-
-impl Window {
-    /// Returns the index in [`Self::leases`] of the message with this packet ID.
-    pub(super) fn find_lease(&self, id: NonZeroU16) -> Option<usize> {
-        self.leases.iter().position(|sent| sent.id == id)
-    }
-
-    /// Returns whether no further message may be sent, given the session's exchanges `in_flight`.
-    pub(super) fn is_full(&self, in_flight: usize) -> bool {
-        in_flight + self.leases.len() >= self.size
-    }
-}
-
-/// A message of a shared subscription that waits for its PUBACK.
-pub(super) struct SentLease {
-    pub(super) id: NonZeroU16,
-    pub(super) lease: Lease,
+    /// A page is needed. The number is an index of [`Session::topics`].
+    NeedsPage(usize, PageRequest),
+    /// A topic's index must advance, at best past this record.
+    NeedsIndex(usize, Location),
 }
 
 /// A partition that a session reads.
@@ -140,6 +117,7 @@ impl Sender<'_> {
     /// reason for stopping early. The connection treats `Ok` like [`Pause::ClientFull`]: it waits
     /// for its next event.
     pub(super) fn run(mut self) -> Result<(), Pause> {
+        self.window.waits.wake_ms = None;
         self.resend()?;
         self.postponed = Vec::from_iter(self.session.in_flight.iter().filter_map(unsent_partition));
         self.in_flight_bytes = self.session.in_flight_bytes();
@@ -155,7 +133,8 @@ impl Sender<'_> {
             // index, which is past the topics, and also any topic that the session no longer reads.
             let has_progressed = match self.subscriptions.listener(source) {
                 Some(listener) => {
-                    self.send_backlog(source, listener)? || self.send_retained(source)
+                    self.send_backlog(source, listener)?
+                        || (!self.window.waits.is_waiting(source) && self.send_retained(source))
                 }
                 None => self.send_shared(),
             };
@@ -192,9 +171,9 @@ impl Sender<'_> {
         Ok(())
     }
 
-    /// Returns an estimate of the work to match a message with all subscriptions.
+    /// Returns an estimate of the work to match a message with the subscriptions.
     fn work_for(&self, message: &Message) -> usize {
-        let comparisons = 1 + self.session.subscriptions.len();
+        let comparisons = 1 + self.session.subscriptions.placement_count();
         let work_per_comparison = 1 + message.name.len() / WORK_UNIT_BYTES;
         let signed_bytes = if self.may_be_own(message) {
             message.payload.len()
@@ -242,8 +221,9 @@ impl Sender<'_> {
         &self,
         topic: usize,
         listener: &Listener,
-        location: Location,
+        request: PageRequest,
     ) -> Result<Arc<Page>, Pause> {
+        let location = request.location;
         match &self.loaded {
             Some(loaded) if loaded.topic == topic && loaded.page.contains(location) => {
                 Ok(Arc::clone(&loaded.page))
@@ -251,7 +231,7 @@ impl Sender<'_> {
             _ => listener
                 .hub
                 .cached(location)
-                .ok_or(Pause::NeedsPage(topic, location)),
+                .ok_or(Pause::NeedsPage(topic, request)),
         }
     }
 
@@ -349,7 +329,8 @@ impl Sender<'_> {
         if let Some(listener) = self.subscriptions.listener(topic)
             && listener.hub.topic_id == topic_id
         {
-            let page = self.page(topic, listener, location)?;
+            let end = Some(location.offset + RESEND_RECORDS);
+            let page = self.page(topic, listener, PageRequest { location, end })?;
             if let [(_, message)] = page.messages(offsets.clone()) {
                 return Ok(Some(message.clone()));
             }
@@ -368,9 +349,14 @@ impl Sender<'_> {
             .scans
             .front()
             .map(|scan| &scan.at);
-        let PartitionRange { partition, offsets } = match listener.first(limit) {
+        let progress_of = |location| listener.progress_of(location);
+        let waits = &mut self.window.waits;
+        let waiting = waits.waiting_partitions(topic, progress_of, self.now_ms);
+        self.work += waiting.len();
+
+        let PartitionRange { partition, offsets } = match listener.first(limit, waiting) {
             Ok(Some(first)) => first,
-            Ok(None) => return Ok(false),
+            Ok(None) => return Ok(waits.is_waiting(topic) && waits.unblock(topic, progress_of)),
             // The backlog is used up, but the hub has stopped matching for this listener, which had
             // fallen behind. Resuming adds all records since then to the backlog. That is
             // expensive, so it needs a turn.
@@ -391,51 +377,160 @@ impl Sender<'_> {
             return Err(Pause::NeedsTurn);
         }
 
-        let at = |offset| Location { partition, offset };
-        let page = self.page(topic, listener, at(offsets.start))?;
+        let attached_at = listener.attached_at(partition);
+        if offsets.start < attached_at {
+            let absent = offsets.start..offsets.end.min(attached_at);
+            self.send_queued(topic, listener, partition, absent)?;
+        } else {
+            let location = Location {
+                partition,
+                offset: offsets.start,
+            };
+            let page = self.page(
+                topic,
+                listener,
+                PageRequest {
+                    location,
+                    end: None,
+                },
+            )?;
+            self.send_page(topic, listener, &page, offsets)?;
+        }
+        Ok(true)
+    }
 
+    /// Takes one step through `offsets`, which are from the session's absence.
+    fn send_queued(
+        &mut self,
+        topic: usize,
+        listener: &Listener,
+        partition: usize,
+        offsets: Range<i64>,
+    ) -> Result<(), Pause> {
+        let at = |offset| Location { partition, offset };
+        match listener.absence_step(partition, &offsets) {
+            AbsenceStep::SkipTo(offset) => listener.advance(partition, offset),
+            AbsenceStep::LookUp => {
+                self.spend(listener.queued_filter_count())?;
+                if !listener.look_up(partition, offsets.clone()) {
+                    return Err(Pause::NeedsIndex(topic, at(offsets.end - 1)));
+                }
+            }
+            AbsenceStep::Read { end, fetch_end } => {
+                let request = PageRequest {
+                    location: at(offsets.start),
+                    end: Some(fetch_end),
+                };
+                let page = self.page(topic, listener, request)?;
+
+                // Report deleted records all at once, rather than once for each queued message.
+                let end = if page.is_deleted { offsets.end } else { end };
+                self.send_page(topic, listener, &page, offsets.start..end)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Counts work that is about to be done. Pauses if that needs a turn which the round lacks.
+    fn spend(&mut self, work: usize) -> Result<(), Pause> {
+        self.work += work;
+        if !self.has_turn && self.work > FREE_WORK_MAX {
+            return Err(Pause::NeedsTurn);
+        }
+        Ok(())
+    }
+
+    /// Matches and sends a page's messages among `offsets`, and removes them from the backlog.
+    fn send_page(
+        &mut self,
+        topic: usize,
+        listener: &Listener,
+        page: &Page,
+        offsets: Range<i64>,
+    ) -> Result<(), Pause> {
         // Without filters, the client has unsubscribed from this topic, so missing records are no
         // loss.
         if listener.has_filters() {
-            self.report_missing(topic, &page, &offsets);
+            self.report_missing(topic, page, &offsets);
         }
 
+        let partition = page.partition;
         let attached_at = listener.attached_at(partition);
         let mut next_offset = offsets.end.min(page.offsets.end);
+        let mut examined = 0;
+        let mut outcome = Ok(());
 
-        // Match and send the page's messages. `next_offset` becomes the first offset that remains
-        // in the backlog.
+        // `next_offset` becomes the first offset that remains in the backlog.
         for (offset, message) in page.messages(offsets) {
+            let location = Location {
+                partition,
+                offset: *offset,
+            };
             if self.check_room_for_new().is_err() {
                 next_offset = *offset;
                 break;
             }
 
-            self.work += self.work_for(message);
-            if !self.has_turn && self.work > FREE_WORK_MAX {
-                listener.advance(partition, *offset);
-                return Err(Pause::NeedsTurn);
+            outcome = self.spend(self.work_for(message));
+            if outcome.is_err() || !self.offer(topic, listener, location, message, attached_at) {
+                next_offset = *offset;
+                break;
             }
+            examined += 1;
+        }
 
-            // Skip the records before the session's cursor. The previous connection has handled
-            // them, possibly on a gateway whose hub was ahead of this one.
-            let location = at(*offset);
-            if location.is_before(&self.session.topics[topic].cursor) {
-                continue;
-            }
-            let Some(options) = self
+        let metrics = &self.peer.instance.environment.metrics;
+        metrics.examined_records.inc_by(examined);
+        listener.advance(partition, next_offset);
+        outcome
+    }
+
+    /// Sends a message of the backlog if the session takes it. Returns `false` if the message must
+    /// wait for a predecessor instead.
+    fn offer(
+        &mut self,
+        topic: usize,
+        listener: &Listener,
+        location: Location,
+        message: &Message,
+        attached_at: i64,
+    ) -> bool {
+        // Skip the records before the session's cursor. The previous connection has handled them,
+        // possibly on a gateway whose hub was ahead of this one.
+        let progress = &self.session.topics[topic];
+        if location.is_before(&progress.cursor) {
+            return true;
+        }
+
+        // An open transaction can hold a retained message back until the scan has sent its
+        // replacement from another partition. The client must not end with the older of the two.
+        if message.retain
+            && !progress.unretained_starts.is_empty()
+            && self.peer.is_replaced_elsewhere(message, location)
+            && self
                 .session
-                .select(topic, location, message, self.is_own(message))
-            else {
-                continue;
-            };
+                .is_before_subscriptions(topic, location, message)
+        {
+            return true;
+        }
 
-            // Skip QoS 0 messages that are older than this connection. The previous connection may
-            // have sent them without storing its progress.
-            if options.qos == 0 && *offset < attached_at {
-                continue;
-            }
+        let is_own = self.is_own(message);
+        let selected = self.session.select(topic, location, message, is_own);
 
+        // Even a message that No Local skips must wait, because its successor relies on that.
+        let progress_of = |predecessor| listener.progress_of(predecessor);
+        let waits = &mut self.window.waits;
+        if (selected.is_some() || is_own)
+            && waits.begin(topic, location, message, progress_of, self.now_ms)
+        {
+            return false;
+        }
+
+        // Skip QoS 0 messages that are older than this connection. The previous connection may have
+        // sent them without storing its progress.
+        if let Some(options) = selected
+            && (options.qos > 0 || location.offset >= attached_at)
+        {
             let delivery = Delivery {
                 topic,
                 topic_id: listener.hub.topic_id,
@@ -445,9 +540,7 @@ impl Sender<'_> {
             };
             self.send(message, delivery);
         }
-
-        listener.advance(partition, next_offset);
-        Ok(true)
+        true
     }
 
     /// Makes the cheap checks of [`Self::is_own`].
@@ -483,8 +576,7 @@ impl Sender<'_> {
         scan.after = Some(Arc::clone(&name));
         let message = &retained.message;
         let filter = scan.filter.clone();
-        self.work += (name.len() + filter.pattern().len() + self.session.subscriptions.len())
-            / WORK_UNIT_BYTES;
+        self.work += (name.len() + filter.pattern().len()) / WORK_UNIT_BYTES;
 
         // Send the message if it is current and the subscription wants it. A message from after the
         // scan's offsets will arrive through the backlog.

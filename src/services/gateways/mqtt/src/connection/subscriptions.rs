@@ -19,7 +19,7 @@ use std::time::Duration;
 use rmqtt_codec::v5::RetainHandling;
 
 use super::Peer;
-use crate::delivery::{Listener, Membership};
+use crate::delivery::{Listener, Membership, ResumedQueue};
 use crate::error::Result;
 use crate::session::{Filter, Offsets, RetainedScan, Session, Subscription, TopicProgress};
 
@@ -120,17 +120,25 @@ impl Subscriptions {
         }
 
         let routes = &peer.instance.environment.routes;
+        let is_in_topic = |filter: &Filter| routes.topics_of(filter.pattern()).contains(topic);
         let mut filters = Vec::new();
         for Subscription { filter, .. } in &session.subscriptions {
-            if !filter.is_shared() && routes.topics_of(filter.pattern()).contains(topic) {
+            if !filter.is_shared() && is_in_topic(filter) {
                 filters.push(filter.clone());
             }
         }
 
         // Only a session that was subscribed to the topic has a backlog to read.
         let has_backlog = known.is_some() && !filters.is_empty();
-        let cursor = has_backlog.then(|| &session.topics[index].cursor);
-        self.listeners[index] = Some(hub.listen(&peer.mailbox, filters, cursor)?);
+        let queue = has_backlog.then(|| ResumedQueue {
+            cursor: &session.topics[index].cursor,
+            filters: Vec::from_iter(
+                session
+                    .queued_filters()
+                    .filter(|filter| is_in_topic(filter)),
+            ),
+        });
+        self.listeners[index] = Some(Listener::new(hub, &peer.mailbox, filters, queue)?);
         Ok(())
     }
 
@@ -180,7 +188,9 @@ impl Subscriptions {
                 RetainHandling::NoAtSubscribe => false,
             };
             if wants_retained {
-                progress.scans.retain(|scan| scan.filter != *filter);
+                if !is_new {
+                    progress.scans.retain(|scan| scan.filter != *filter);
+                }
                 progress.scans.push_back(RetainedScan {
                     filter: filter.clone(),
                     at,

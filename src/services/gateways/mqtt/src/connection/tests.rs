@@ -342,12 +342,13 @@ fn window_follows_the_receive_maximum() {
             receive_max: receive_max.map(id),
             ..Connect::default()
         };
-        assert_eq!(window_size(&connect), size, "{receive_max:?}");
+        assert_eq!(window_size(&connect, 256), size, "{receive_max:?}");
 
         let window = super::Window {
             size: size.into(),
             leases: Vec::new(),
             next_source: 0,
+            waits: super::PredecessorWaits::default(),
         };
         assert!(!window.is_full(usize::from(size) - 1));
         assert!(window.is_full(size.into()));

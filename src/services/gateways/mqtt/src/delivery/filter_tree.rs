@@ -35,6 +35,15 @@ pub(super) fn path_of(filter: &Filter) -> Vec<&str> {
     path
 }
 
+/// Returns [`path_of`] as a filter, which matches at least the names that `filter` does.
+pub(super) fn path_filter(filter: &Filter) -> Filter {
+    let path = path_of(filter).join("/");
+    if path == filter.text() {
+        return filter.clone();
+    }
+    Filter::parse(&path).expect("the path of an unshared filter is a filter")
+}
+
 /// A tree with a node for each level of a path.
 #[derive(Default)]
 pub(super) struct FilterTree {

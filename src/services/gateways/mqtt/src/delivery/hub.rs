@@ -2,7 +2,7 @@
 //! once for all MQTT connections.
 //!
 //! [`Hubs::get`] starts a [`Hub`] at the end of its topic. A connection registers its filters as a
-//! [`Listener`]. The hub's task ([`Hub::run`]) follows the topic, and adds each record's offset to
+//! *listener*. The hub's task ([`Hub::run`]) follows the topic, and adds each record's offset to
 //! the *backlog*, a queue of offsets, of every listener that the record may match. It caches the
 //! messages in *pages*, which are ranges of one partition. A connection that is further behind
 //! fetches older pages with [`Hub::load`].
@@ -18,7 +18,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tailwater_client::{Client, Consumer, OffsetQuery, Record, Tokio};
+use tailwater_client::{Client, Consumer, Fetched, OffsetQuery, Record, Tokio};
 use tailwater_feed::{
     Event, RETRY_PAUSE, RawFormat, Start, Subscriber, Subscription, decode_queue, describe,
     ensure_topic, find_compacted, log_undecodable,
@@ -27,21 +27,23 @@ use tailwater_service::{Budget, lock};
 use tokio::sync::{Mutex as AsyncMutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::backlog::PartitionRange;
-use super::filter_tree::path_of;
-use super::matcher::{Matcher, Suspended};
+use super::index::{IndexMemory, QueueIndex};
+use super::matcher::Matcher;
 use super::pages::{Page, PageCache};
 use crate::compaction::check_not_compacted;
 use crate::error::{MqttError, Result};
 use crate::gateway::{Environment, KAFKA_TIMEOUT};
-use crate::mailbox::Mailbox;
 use crate::message::Message;
-use crate::session::{Filter, Location, Offsets};
+use crate::session::{Location, Offsets};
+use crate::store::Store;
 
 /// The memory for the [`HubState::newest`] caches of all topics together. The [`HubState::older`]
 /// caches have the same amount again.
 const CACHE_BYTES: usize = 64 << 20;
 const FETCH_BYTES: usize = 1 << 20;
+const FETCH_BYTES_MIN: usize = 16 << 10;
+/// The memory for the decoded records of a whole batch.
+const BATCH_MEMORY_BYTES: usize = 4 << 20;
 const FETCH_WAIT: Duration = Duration::from_millis(500);
 const FETCHES_MAX: usize = 8;
 /// The longest wait for the end of the topic, which another producer's open transaction can delay.
@@ -58,22 +60,30 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The hub of a topic, if it is running. The lock is held while a hub starts.
 type HubSlot = Arc<AsyncMutex<Option<Arc<Hub>>>>;
 
-/// The hubs of the routes' topics. Each runs only while it is used.
+/// The hubs of the routes' topics, each of which runs only while it is used, and their indexes.
 pub(crate) struct Hubs {
     environment: Arc<Environment>,
     slots: HashMap<Arc<str>, HubSlot>,
+    indexes: HashMap<Arc<str>, Arc<QueueIndex>>,
 }
 
 impl Hubs {
-    pub(crate) fn new(environment: &Arc<Environment>) -> Self {
-        let slots = environment
-            .routes
-            .topics()
-            .into_iter()
-            .map(|topic| (topic, HubSlot::default()));
+    /// Starts the indexers of all topics.
+    pub(crate) fn start(environment: &Arc<Environment>, store: &Arc<Store>) -> Self {
+        let topics = environment.routes.topics();
+        let memory = IndexMemory::new(environment.config.index_bytes_max as usize, topics.len());
+
+        let mut slots = HashMap::new();
+        let mut indexes = HashMap::new();
+        for topic in topics {
+            let index = QueueIndex::start(environment, store, &topic, &memory);
+            indexes.insert(Arc::clone(&topic), index);
+            slots.insert(topic, HubSlot::default());
+        }
         Self {
             environment: Arc::clone(environment),
-            slots: slots.collect(),
+            slots,
+            indexes,
         }
     }
 
@@ -101,6 +111,7 @@ impl Hubs {
             environment: Arc::clone(environment),
             topic: Arc::clone(topic),
             topic_id: position.topic_id(),
+            index: Arc::clone(&self.indexes[topic]),
             cache_bytes: CACHE_BYTES / self.slots.len(),
             state: Mutex::new(HubState {
                 ends: Offsets(position.offsets().to_vec()),
@@ -110,6 +121,7 @@ impl Hubs {
             advanced: watch::Sender::new(()),
             probe: AsyncMutex::default(),
             fetches: Budget::new(FETCHES_MAX),
+            loads: Arc::default(),
             idle_consumers: Mutex::default(),
         });
 
@@ -122,11 +134,19 @@ impl Hubs {
     }
 }
 
+/// The records that a connection needs from the broker.
+#[derive(Clone, Copy)]
+pub(crate) struct PageRequest {
+    pub(crate) location: Location,
+    /// The offset after the last record that is needed, or `None` to read a full page.
+    pub(crate) end: Option<i64>,
+}
+
 #[derive(Default)]
-struct HubState {
+pub(super) struct HubState {
     /// The hub's position: the records before these offsets have been matched. These are not the
     /// ends of the log.
-    ends: Offsets,
+    pub(super) ends: Offsets,
     /// The high watermarks as of the last probe. See [`Hub::high_watermarks`].
     high_watermarks: Offsets,
     /// The log start offsets as of the last probe. Cached messages before them are not delivered.
@@ -134,16 +154,16 @@ struct HubState {
     /// The partitions in which the hub has no offset yet. See [`Subscriber::unlocated`].
     unlocated: Vec<usize>,
     /// The offsets at which the hub has started to read the partitions that were unlocated.
-    late_starts: HashMap<usize, i64>,
+    pub(super) late_starts: HashMap<usize, i64>,
     /// The partitions without a leader at the last probe. Listeners postpone their records.
-    leaderless: Vec<usize>,
-    matcher: Matcher,
+    pub(super) leaderless: Vec<usize>,
+    pub(super) matcher: Matcher,
     /// The pages that the hub has read while following the topic.
     newest: PageCache,
     /// The pages that were fetched for connections that are behind.
     older: PageCache,
     /// The error that has stopped the hub.
-    failure: Option<MqttError>,
+    pub(super) failure: Option<MqttError>,
 }
 
 /// The client that requests high watermarks, and its last response.
@@ -164,13 +184,16 @@ pub(crate) struct Hub {
     environment: Arc<Environment>,
     pub(crate) topic: Arc<str>,
     pub(crate) topic_id: u128,
+    pub(crate) index: Arc<QueueIndex>,
     cache_bytes: usize,
-    state: Mutex<HubState>,
+    pub(super) state: Mutex<HubState>,
     /// Notified whenever [`HubState::ends`] may have moved.
     advanced: watch::Sender<()>,
     probe: AsyncMutex<Probe>,
     /// The limit on concurrent calls of [`Self::load`].
     fetches: Budget,
+    /// A counter of the calls of [`Self::load`] in progress, each of which holds a clone.
+    loads: Arc<()>,
     idle_consumers: Mutex<Vec<Consumer<Tokio>>>,
 }
 
@@ -486,18 +509,20 @@ impl Hub {
             .newest
             .get(location)
             .or_else(|| state.older.get(location))
+            .or_else(|| self.index.cached(self.topic_id, location))
     }
 
-    /// Fetches the page with an offset, unless another caller has done so in the meantime. The
-    /// fetch counts against the limits of `principal`. Returns `Ok(None)` after a pause if the page
-    /// is not available yet, and the caller must then retry.
+    /// Fetches a page, unless another caller has done so in the meantime. The fetch counts against
+    /// the limits of `principal`. Returns `Ok(None)` after a pause if the page is not available yet,
+    /// and the caller must then retry.
     pub(crate) async fn load(
         self: Arc<Self>,
         principal: Arc<str>,
-        location: Location,
+        request: PageRequest,
     ) -> Result<Option<Arc<Page>>> {
+        let _load = Arc::clone(&self.loads);
         let _permit = self.fetches.acquire(&principal, 1).await;
-        if let Some(page) = self.cached(location) {
+        if let Some(page) = self.cached(request.location) {
             return Ok(Some(page));
         }
 
@@ -508,22 +533,9 @@ impl Hub {
             None => Consumer::new(self.environment.connect().await?),
         };
         consumer.limit_decoding(decode_queue(&principal));
-        let mut page = Box::pin(self.fetch(&mut consumer, location)).await?;
+        let page = Box::pin(self.fetch(&mut consumer, request)).await?;
         consumer.release_buffers();
         lock(&self.idle_consumers).push(consumer);
-
-        // If offsets are missing, find out whether compaction has removed their records.
-        if let Some(sparse) = page.take_if(|page| page.is_sparse()) {
-            let mut client = self.environment.identity.client().await?;
-            let partition = sparse.partition as i32;
-            let offsets = sparse.offsets.clone();
-            let found =
-                Box::pin(find_compacted(&mut client, &self.topic, partition, offsets)).await;
-            page = found.map(|compacted| Page {
-                compacted,
-                ..sparse
-            });
-        }
 
         let page = page.map(Arc::new);
         match &page {
@@ -535,161 +547,95 @@ impl Hub {
         Ok(page)
     }
 
-    /// Fetches one page. Returns `None` if the fetch has returned nothing.
+    /// Sets the limits of a consumer's next fetch.
+    fn limit_fetch(&self, consumer: &mut Consumer<Tokio>, request: PageRequest) {
+        // A connection may alternate between all partitions, so the cache must hold a few pages of
+        // each.
+        let partitions = lock(&self.state).ends.0.len().max(1);
+        let page_bytes = (self.cache_bytes / partitions / 8).clamp(FETCH_BYTES_MIN, FETCH_BYTES);
+        consumer.poll_bytes_max = page_bytes;
+        consumer.stop_offset = request.end.unwrap_or(i64::MAX);
+
+        // The broker sends whole batches. While loads are queueing, as when a fleet returns, decode
+        // the rest of the batch too, because other sessions probably wait for some of it.
+        if request.end.is_some() && Arc::strong_count(&self.loads) > 1 + FETCHES_MAX {
+            consumer.poll_bytes_max = BATCH_MEMORY_BYTES;
+            consumer.stop_offset = i64::MAX;
+        }
+    }
+
+    /// Fetches one page. Returns `None` if the caller must retry.
     async fn fetch(
         &self,
         consumer: &mut Consumer<Tokio>,
-        Location { partition, offset }: Location,
+        request: PageRequest,
     ) -> Result<Option<Page>> {
-        consumer.poll_bytes_max = FETCH_BYTES;
+        let Location { partition, offset } = request.location;
+        self.limit_fetch(consumer, request);
         consumer.reset = Some(OffsetQuery::Earliest);
         consumer.clear();
         consumer.assign(&self.topic, partition as i32, offset);
         let fetched = consumer.poll(FETCH_WAIT).await?.pop();
-        if let Some(fetched) = &fetched {
-            log_undecodable(fetched);
-            let dropped = &self.environment.metrics.dropped_messages;
-            dropped.inc_by(fetched.undecodable.len() as u64);
-        }
 
         // The consumer resets its position if the offset is outside the log.
         match consumer.resets().first() {
             Some(reset) if reset.to > offset => {
-                Ok(Some(Page::deleted(partition, offset..reset.to)))
+                return Ok(Some(Page::deleted(partition, offset..reset.to)));
             }
-            Some(_) => Err(MqttError::unavailable(format!(
-                "{}-{partition} ends before offset {offset}",
-                self.topic
-            ))),
-            None => Ok(fetched.map(|fetched| Page {
-                partition,
-                offsets: offset..fetched.next_offset,
-                messages: fetched
-                    .records
-                    .iter()
-                    .map(|record| self.convert(record))
-                    .collect(),
-                undecodable: fetched
-                    .undecodable
-                    .iter()
-                    .map(|record| record.offset)
-                    .collect(),
-                compacted: Vec::new(),
-                is_deleted: false,
-            })),
+            Some(_) => {
+                let reason = format!("{}-{partition} ends before offset {offset}", self.topic);
+                return Err(MqttError::unavailable(reason));
+            }
+            None => {}
         }
+        let Some(fetched) = fetched else {
+            return Ok(None);
+        };
+        let mut page = self.page_of(&fetched, request);
+
+        // If compaction has removed records, find out which.
+        if fetched.uncompacted_from > offset {
+            let offsets = page.offsets.clone();
+            let search = find_compacted(consumer.client(), &self.topic, fetched.partition, offsets);
+            let Some(compacted) = Box::pin(search).await else {
+                return Ok(None);
+            };
+            page.compacted = compacted;
+        }
+        Ok(Some(page))
     }
 
-    /// Registers a connection. Its backlog has all records from `cursor` on, or is empty without a
-    /// cursor.
-    pub(crate) fn listen(
-        self: Arc<Self>,
-        mailbox: &Arc<Mailbox>,
-        filters: Vec<Filter>,
-        cursor: Option<&Offsets>,
-    ) -> Result<Listener> {
-        let mut state = lock(&self.state);
-        if let Some(failure) = &state.failure {
-            return Err(failure.clone());
+    /// Converts the requested records to a page, and offers any further records to the index.
+    fn page_of(&self, fetched: &Fetched, request: PageRequest) -> Page {
+        let Location { partition, offset } = request.location;
+        let end = fetched.next_offset.min(request.end.unwrap_or(i64::MAX));
+        let count = fetched
+            .records
+            .partition_point(|record| record.offset < end);
+        let (requested, further) = fetched.records.split_at(count);
+        if !further.is_empty() {
+            self.index.cache_isolated(self.topic_id, partition, further);
         }
 
-        let HubState { matcher, ends, .. } = &mut *state;
-        let id = matcher.register(mailbox, &filters, cursor, ends);
-        let attached_at = state.ends.clone();
-        drop(state);
-        Ok(Listener {
-            hub: self,
-            id,
-            filters,
-            attached_at,
-        })
-    }
-}
+        log_undecodable(fetched);
+        let undecodable = fetched.undecodable.iter().map(|record| record.offset);
+        let undecodable = Vec::from_iter(undecodable.filter(|offset| *offset < end));
+        let metrics = &self.environment.metrics;
+        metrics.dropped_messages.inc_by(undecodable.len() as u64);
+        metrics
+            .fallback_records
+            .inc_by(fetched.records.len() as u64);
 
-/// A connection's filters and backlog in a hub, which are removed when it is dropped.
-pub(crate) struct Listener {
-    pub(crate) hub: Arc<Hub>,
-    /// The hub's offsets when the listener was registered.
-    attached_at: Offsets,
-    id: u64,
-    filters: Vec<Filter>,
-}
-
-impl Listener {
-    /// Returns the offset before which a partition's records may be older than the connection.
-    pub(crate) fn attached_at(&self, partition: usize) -> i64 {
-        let late_start = lock(&self.hub.state).late_starts.get(&partition).copied();
-        self.attached_at.of(partition).max(late_start.unwrap_or(0))
-    }
-
-    /// Adds a filter, and returns the offsets from which it applies.
-    pub(crate) fn add(&mut self, filter: &Filter) -> Offsets {
-        if !self.filters.contains(filter) {
-            self.filters.push(filter.clone());
+        Page {
+            partition,
+            offsets: offset..end,
+            messages: requested
+                .iter()
+                .map(|record| self.convert(record))
+                .collect(),
+            undecodable,
+            compacted: Vec::new(),
+            is_deleted: false,
         }
-        let mut state = lock(&self.hub.state);
-        state.matcher.add_filter(self.id, filter);
-        state.ends.clone()
-    }
-
-    pub(crate) fn remove(&mut self, filter: &Filter) {
-        if let Some(index) = self.filters.iter().position(|own| own == filter) {
-            self.filters.swap_remove(index);
-
-            // Filters with the same path share one entry in the tree, which a remaining filter
-            // keeps.
-            let path = path_of(filter);
-            let same_path = self.filters.iter().find(|other| path_of(other) == path);
-            self.with_matcher(|matcher, _| matcher.remove_filter(self.id, filter, same_path));
-        }
-    }
-
-    pub(crate) fn has_filters(&self) -> bool {
-        !self.filters.is_empty()
-    }
-
-    /// Returns the approximate memory of the filters.
-    pub(crate) fn bytes(&self) -> usize {
-        self.filters.iter().map(Filter::bytes).sum()
-    }
-
-    fn with_matcher<T>(&self, access: impl FnOnce(&mut Matcher, &Offsets) -> T) -> T {
-        let state = &mut *lock(&self.hub.state);
-        access(&mut state.matcher, &state.ends)
-    }
-
-    /// Returns the oldest offsets that may have unsent messages, cut off at `limit`. Skips the
-    /// partitions without a leader.
-    ///
-    /// Fails with [`Suspended`] if the backlog has no such offsets, and the hub has stopped
-    /// matching for this listener because it was slow. The caller must then call [`Self::resume`].
-    pub(crate) fn first(
-        &self,
-        limit: Option<&Offsets>,
-    ) -> Result<Option<PartitionRange>, Suspended> {
-        let state = &mut *lock(&self.hub.state);
-        state.matcher.queue(self.id).first(limit, &state.leaderless)
-    }
-
-    /// Ends this listener's suspension, and adds all records since the suspension began to its
-    /// backlog. See [`Matcher::resume`].
-    pub(crate) fn resume(&self) {
-        self.with_matcher(|matcher, ends| matcher.resume(self.id, ends));
-    }
-
-    /// Removes the offsets before `offset` from the result of [`Self::first`].
-    pub(crate) fn advance(&self, partition: usize, offset: i64) {
-        self.with_matcher(|matcher, _| matcher.queue(self.id).backlog.advance(partition, offset));
-    }
-
-    /// Returns the offsets before which nothing is left to send.
-    pub(crate) fn cursor(&self) -> Offsets {
-        self.with_matcher(|matcher, ends| matcher.queue(self.id).cursor(ends))
-    }
-}
-
-impl Drop for Listener {
-    fn drop(&mut self) {
-        self.with_matcher(|matcher, _| matcher.unregister(self.id, &self.filters));
     }
 }

@@ -117,7 +117,7 @@ impl Matcher {
         self.last_id
     }
 
-    pub(super) fn unregister(&mut self, id: u64, filters: &[Filter]) {
+    pub(super) fn unregister(&mut self, id: u64, filters: &HashSet<Filter>) {
         for filter in filters {
             self.tree.remove(&path_of(filter), id);
         }

@@ -41,6 +41,15 @@ impl Page {
         }
     }
 
+    /// Creates the page of one message.
+    pub(super) fn single(partition: usize, offset: i64, message: Message) -> Self {
+        Self {
+            messages: vec![(offset, message)],
+            is_deleted: false,
+            ..Self::deleted(partition, offset..offset + 1)
+        }
+    }
+
     /// Returns the offset of the first undecodable record in a range.
     pub(crate) fn first_undecodable(&self, offsets: &Range<i64>) -> Option<i64> {
         let index = self
@@ -50,12 +59,6 @@ impl Page {
             .get(index)
             .copied()
             .filter(|offset| *offset < offsets.end)
-    }
-
-    /// Returns whether offsets may lack records, because of transactions or compaction.
-    pub(super) fn is_sparse(&self) -> bool {
-        let count = (self.messages.len() + self.undecodable.len()) as i64;
-        !self.is_deleted && count < self.offsets.end - self.offsets.start
     }
 
     /// Returns the first part of a range from which compaction has removed records.

@@ -77,6 +77,7 @@ fn user_properties_cannot_forge_the_gateways_headers() {
         ("colour", "colour"),
         ("mqtt", "mqtt"),
         ("mqtt.qos", "mqtt.user.mqtt.qos"),
+        ("mqtt.after", "mqtt.user.mqtt.after"),
         ("mqtt.user.a", "mqtt.user.mqtt.user.a"),
         ("content-type", "mqtt.user.content-type"),
         ("correlation-id", "mqtt.user.correlation-id"),
@@ -98,6 +99,7 @@ fn user_properties_cannot_forge_the_gateways_headers() {
             response_topic: Some("r".to_owned()),
             correlation_data: Some(Bytes::from_static(b"\xff\0")),
             user_properties: vec![(property.to_owned(), "0".to_owned())],
+            predecessors: Vec::new(),
         };
         let record = message.to_record();
         assert_eq!(record.headers[0].key, header);

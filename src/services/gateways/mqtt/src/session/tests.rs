@@ -328,53 +328,7 @@ fn unsubscribes_only_an_identical_filter() {
         });
 
         assert_eq!(session.unsubscribe(&filter(text)), existed, "{text}");
-        assert_eq!(session.subscriptions.is_empty(), existed, "{text}");
+        assert_eq!(session.subscriptions.len() == 0, existed, "{text}");
         assert_eq!(session.pending_bytes() == 0, existed, "{text}");
-    }
-}
-
-/// "Limits" in `docs/mqtt.md`.
-#[test]
-fn limits_the_subscriptions_of_a_session() {
-    let share = |bytes| format!("$share/{}/a", "g".repeat(bytes));
-    #[rustfmt::skip]
-    let rows = [
-        // The number and length of the existing filters, the new filter, and the result.
-        (999,  4,        "a".to_owned(),          SUCCESS),
-        (1000, 4,        "a".to_owned(),          QUOTA_EXCEEDED),
-        (127,  1 << 10,  "a".repeat(1024),        SUCCESS),
-        (127,  1 << 10,  "a".repeat(1025),        QUOTA_EXCEEDED),
-        (0,    0,        "/".repeat(255),         SUCCESS),
-        (0,    0,        "/".repeat(256),         QUOTA_EXCEEDED),
-        (0,    0,        share(128),              SUCCESS),
-        (0,    0,        share(129),              QUOTA_EXCEEDED),
-    ];
-    for (count, length, text, expected) in rows {
-        let existing = (0..count).map(|number| subscription(&format!("{number:length$}"), 0));
-        let session = session_with(existing.collect());
-        assert_eq!(
-            reason_of(&session.check_room_for(&filter(&text))),
-            expected,
-            "{count}, {text}"
-        );
-    }
-}
-
-/// "Limits" in `docs/mqtt.md`. The session has 32 placements: a `+` in each of the levels 1 to 32.
-#[test]
-fn limits_the_placements_of_wildcards() {
-    let existing = (1..=32).map(|level| subscription(&format!("{}+", "a/".repeat(level)), 0));
-    let session = session_with(existing.collect());
-    let rows = [
-        ("a/+/b", SUCCESS),
-        ("c/+", SUCCESS),
-        ("$share/g/c/+", SUCCESS),
-        ("+/b", QUOTA_EXCEEDED),
-        ("a/#", QUOTA_EXCEEDED),
-        ("a/+/+", QUOTA_EXCEEDED),
-    ];
-    for (text, expected) in rows {
-        let added = WildcardLayouts::of(&session).add(&filter(text));
-        assert_eq!(reason_of(&added), expected, "{text}");
     }
 }

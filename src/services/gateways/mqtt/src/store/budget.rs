@@ -63,10 +63,12 @@ pub(crate) struct SessionSize {
 impl SessionSize {
     /// Returns the size of a session that is stored under `name`.
     pub(crate) fn of(name: &str, session: &Session) -> Self {
-        let mut content = SESSION_BYTES + name.len() + session.will_bytes();
-        for subscription in &session.subscriptions {
-            content += subscription_bytes(&subscription.filter);
-        }
+        let subscriptions = &session.subscriptions;
+        let content = SESSION_BYTES
+            + name.len()
+            + session.will_bytes()
+            + SUBSCRIPTION_BYTES * subscriptions.len()
+            + subscriptions.filter_bytes();
 
         let exchanges = EXCHANGE_BYTES * session.in_flight.len()
             + session.in_flight_bytes()

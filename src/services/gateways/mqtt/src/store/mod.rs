@@ -20,6 +20,7 @@
 //! writes of the previous holder.
 
 mod budget;
+mod queues;
 mod record;
 mod table;
 
@@ -44,8 +45,8 @@ pub(crate) use budget::{
 };
 use record::DELETION_HEADER;
 pub(crate) use record::{
-    InstanceId, Retained, SessionOwner, Share, StateKey, session_name, session_record, share_name,
-    split_session_name,
+    InstanceId, Retained, SessionOwner, Share, StateKey, decode, session_name, session_record,
+    share_name, split_session_name,
 };
 use table::Takeover;
 pub(crate) use table::{SessionSummary, ShareStatus, StateTable, TopicKey};

@@ -51,6 +51,9 @@ pub(crate) enum StateKey {
     Retained(Arc<str>),
     /// The [`Share`] of a [`share_name`].
     Share(Arc<str>),
+    /// A part of the snapshot of a Kafka topic's queue index. The key has the topic, and the part's
+    /// number.
+    Index(Arc<str>, usize),
 }
 
 impl StateKey {
@@ -133,7 +136,7 @@ fn encode(value: &impl Serialize) -> Bytes {
     bytes.into()
 }
 
-pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     let decoded = bytes
         .strip_prefix(&[VERSION])
         .and_then(|cbor| ciborium::from_reader(cbor).ok());

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use tailwater_client::Record;
 
 use super::budget::{Part, Reservation, SessionSize, StateMemory};
+use super::queues::Queues;
 use super::record::{DELETION_HEADER, InstanceId, Retained, Share, StateKey, decode, share_name};
 use crate::error::{MqttError, Result};
 use crate::message::Message;
@@ -116,6 +117,7 @@ pub(crate) struct StateTable {
     /// The connections that the applied records have ended, until the store closes them.
     pub(super) taken_over: Vec<Takeover>,
     entries: HashMap<Arc<str>, Entry>,
+    pub(crate) queues: Queues,
     /// The unclaimed entries, by the time at which they need work.
     due: BTreeSet<(u64, Arc<str>)>,
     claimants: HashMap<InstanceId, Claimant>,
@@ -134,6 +136,7 @@ impl StateTable {
             next_offset: 0,
             taken_over: Vec::new(),
             entries: HashMap::new(),
+            queues: Queues::default(),
             due: BTreeSet::new(),
             claimants: HashMap::new(),
             retained: BTreeMap::new(),
@@ -176,6 +179,10 @@ impl StateTable {
             StateKey::Retained(name) => self.apply_retained(name, value.map(decode).transpose()?),
             StateKey::Share(name) => {
                 self.apply_share(&name, value.map(decode).transpose()?, now_ms)
+            }
+            StateKey::Index(topic, number) => {
+                self.queues
+                    .apply_part(topic, number, record.offset, record.value);
             }
         }
         Ok(())
@@ -307,11 +314,13 @@ impl StateTable {
             }
         }
         let Some(encoded) = encoded else {
+            self.queues.apply_session(name, None);
             return Ok(());
         };
 
         // Add the new session in the same way.
         let session: Session = decode(&encoded)?;
+        self.queues.apply_session(name, Some(&session));
         let size = SessionSize::of(name, &session);
         self.memory
             .charge(Part::Content, &session.principal, size.content);
@@ -439,6 +448,14 @@ impl StateTable {
             .get(name)
             .and_then(|entry| entry.session.as_ref());
         stored.map(|stored| decode(&stored.encoded)).transpose()
+    }
+
+    /// Returns the encoded sessions with a queue in a topic, whose filters have changed after a
+    /// version of [`Self::queues`].
+    pub(crate) fn sessions_with_queues(&self, topic: &str, after_version: u64) -> Vec<Bytes> {
+        let names = self.queues.changed_after(topic, after_version);
+        let stored = names.filter_map(|name| self.entries.get(name)?.session.as_ref());
+        stored.map(|stored| stored.encoded.clone()).collect()
     }
 
     pub(crate) fn sessions(&self) -> impl Iterator<Item = SessionSummary> {

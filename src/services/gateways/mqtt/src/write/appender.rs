@@ -22,6 +22,7 @@ use super::topics::{METADATA_AGE_MAX, Target, Topics};
 use super::{location_of, outcome_channel, record_bytes};
 use crate::error::{MqttError, Result};
 use crate::gateway::Environment;
+use crate::message::Message;
 use crate::session::Location;
 
 /// The size of a round. A round fits into one batch, which the broker accepts or rejects as a
@@ -43,12 +44,11 @@ struct Append {
     principal: Arc<str>,
 }
 
-/// A record of [`Appender::publish`] that has no outcome yet.
+/// A message of [`Appender::publish`] that has no outcome yet.
 struct Unwritten {
-    /// The record's place among the outcomes.
+    /// The message's place among the outcomes.
     index: usize,
-    topic: Arc<str>,
-    record: Record,
+    message: Message,
 }
 
 /// The producer of a topic, and the queues of the partitions that have been written to.
@@ -109,49 +109,45 @@ impl Appender {
         outcome
     }
 
-    /// Writes records to the partitions of their keys, and returns the outcome of each. Creates
-    /// missing topics.
+    /// Writes messages to their partitions, and returns the outcome of each. Creates missing
+    /// topics.
     pub(crate) async fn publish(
         self: Arc<Self>,
-        records: Vec<(Arc<str>, Record)>,
+        messages: Vec<Message>,
         principal: Arc<str>,
     ) -> Vec<Result<()>> {
-        let mut outcomes = vec![Ok(()); records.len()];
-        let numbered = records.into_iter().enumerate();
-        let mut unwritten = Vec::from_iter(numbered.map(|(index, (topic, record))| Unwritten {
-            index,
-            topic,
-            record,
-        }));
+        let last_writes = &self.topics.last_writes;
+        let mut outcomes = vec![Ok(()); messages.len()];
+        let numbered = messages.into_iter().enumerate();
+        let mut unwritten =
+            Vec::from_iter(numbered.map(|(index, message)| Unwritten { index, message }));
         while !unwritten.is_empty() {
-            // Queue each record for the partition of its key.
-            let keys = unwritten
-                .iter()
-                .map(|item| (&item.topic, item.record.key.as_deref().unwrap_or_default()));
-            let keys = Vec::from_iter(keys);
-            let targets = self.topics.locate(keys).await;
+            // Queue each message for its partition.
+            let messages = Vec::from_iter(unwritten.iter().map(|item| &item.message));
+            let targets = self.topics.locate(messages).await;
             let mut queued = Vec::new();
             for (item, target) in unwritten.drain(..).zip(targets) {
                 match target {
                     Ok(target) => {
-                        let appended = self.append(
-                            target.position(),
-                            item.record.clone(),
-                            Arc::clone(&principal),
-                        );
+                        let record = last_writes.record_for(&item.message, &target, None);
+                        let appended =
+                            self.append(target.position(), record, Arc::clone(&principal));
                         queued.push((item, target, appended));
                     }
                     Err(error) => outcomes[item.index] = Err(error),
                 }
             }
 
-            // Wait for the outcomes. If a record's partition no longer exists, locate the record
+            // Wait for the outcomes. If a message's partition no longer exists, locate the message
             // again.
             let overdue = Instant::now() + METADATA_AGE_MAX;
             for (item, target, appended) in queued {
                 tokio::select! {
                     biased;
-                    outcome = appended => outcomes[item.index] = outcome.map(drop),
+                    outcome = appended => match outcome {
+                        Ok(location) => last_writes.insert(&item.message.name, &target, location),
+                        Err(error) => outcomes[item.index] = Err(error),
+                    },
                     () = self.until_removed(&target, overdue) => unwritten.push(item),
                 }
             }

@@ -11,6 +11,7 @@
 
 mod appender;
 mod cleaner;
+mod predecessors;
 mod producer;
 mod topics;
 mod transactions;

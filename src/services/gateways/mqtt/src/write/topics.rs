@@ -1,7 +1,7 @@
 //! The metadata of the Kafka topics that MQTT messages are written to, and the partitions that
 //! transactions must avoid.
 //!
-//! [`Topics`] caches metadata and maps keys to partitions. One transaction has the writes of many
+//! [`Topics`] caches metadata and maps messages to partitions. One transaction has the writes of many
 //! clients, so a partition that does not respond (*stalls*) would hold them all up.
 //! [`StalledPartitions`] keeps such a partition out of further transactions until it responds
 //! again.
@@ -16,7 +16,9 @@ use tailwater_service::lock;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::Instant;
 
+use super::predecessors::LastWrites;
 use crate::compaction::check_not_compacted;
+use crate::config::PartitionBy;
 use crate::error::{MqttError, Result};
 use crate::gateway::Environment;
 use crate::message::Message;
@@ -33,6 +35,8 @@ const PROBES_MAX: usize = 64;
 pub(super) struct Target {
     pub(super) topic: Arc<Topic>,
     pub(super) index: i32,
+    /// Whether other publishers may write the message's name to other partitions.
+    pub(super) may_split_names: bool,
 }
 
 impl Target {
@@ -74,6 +78,7 @@ pub(crate) struct Topics {
     /// The lookups by topic. They are not limited to the configured topics, because a stored will
     /// can name a topic that has since been removed from `--services-routes`.
     lookups: Mutex<HashMap<Arc<str>, Arc<Lookup>>>,
+    pub(super) last_writes: LastWrites,
 }
 
 impl Topics {
@@ -81,6 +86,7 @@ impl Topics {
         Arc::new(Self {
             environment: Arc::clone(environment),
             lookups: Mutex::default(),
+            last_writes: LastWrites::default(),
         })
     }
 
@@ -131,18 +137,26 @@ impl Topics {
         Ok(topic)
     }
 
-    /// Returns the partition of each topic and key. Each topic is looked up once, so equal keys
-    /// stay together.
-    pub(super) async fn locate(&self, keys: Vec<(&Arc<str>, &[u8])>) -> Vec<Result<Target>> {
+    /// Returns the partition of each message. Each topic is looked up once, so that a change of its
+    /// partition count cannot separate the messages.
+    pub(super) async fn locate(&self, messages: Vec<&Message>) -> Vec<Result<Target>> {
         let mut topics = HashMap::new();
-        let mut targets = Vec::with_capacity(keys.len());
-        for (name, key) in keys {
+        let mut targets = Vec::with_capacity(messages.len());
+        for message in messages {
+            let name = &message.topic;
             if !topics.contains_key(&**name) {
                 let found = self.get(name, METADATA_AGE_MAX).await;
                 topics.insert(Arc::clone(name), found);
             }
+
+            let partition_by = self.environment.config.partition_by;
+            let key = match partition_by {
+                PartitionBy::Client => message.client_id.as_bytes(),
+                PartitionBy::Name => message.name.as_bytes(),
+            };
             targets.push(topics[&**name].clone().map(|topic: Arc<Topic>| Target {
                 index: partition_of_key(key, topic.partitions.len() as i32),
+                may_split_names: partition_by == PartitionBy::Client && topic.partitions.len() > 1,
                 topic,
             }));
         }
@@ -151,12 +165,8 @@ impl Topics {
 
     /// Like [`Self::locate`], for messages that are written all or not at all.
     pub(super) async fn locate_all(&self, messages: &[Message]) -> Result<Vec<Target>> {
-        let keys = Vec::from_iter(
-            messages
-                .iter()
-                .map(|message| (&message.topic, message.name.as_bytes())),
-        );
-        self.locate(keys).await.into_iter().collect()
+        let targets = self.locate(Vec::from_iter(messages)).await;
+        targets.into_iter().collect()
     }
 }
 

@@ -10,7 +10,7 @@
 //! *stalls* (does not acknowledge in time), the transaction is abandoned and its writes are
 //! repeated. The writes for the stalled partition then wait outside of any transaction.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -53,7 +53,8 @@ pub(crate) struct AtomicWrite {
 #[derive(Clone, Copy, PartialEq)]
 enum Outcome {
     Committed,
-    /// Nothing is committed, because a partition has stalled or a topic has been recreated.
+    /// Nothing is committed, because a partition has stalled, a topic has been recreated, or
+    /// another client's retained message must be written first.
     Retry,
 }
 
@@ -70,6 +71,11 @@ impl Attempt {
     fn bytes(&self) -> usize {
         let messages: usize = self.write.messages.iter().map(Message::bytes).sum();
         messages + self.write.session.as_ref().map_or(0, record_bytes)
+    }
+
+    /// Returns each message with its partition.
+    fn messages(&self) -> impl Iterator<Item = (&Message, &Target)> {
+        self.write.messages.iter().zip(&self.targets)
     }
 
     fn finish(self, outcome: Result<Outcome>) {
@@ -190,8 +196,8 @@ impl From<MqttError> for Failure {
     }
 }
 
-/// The locations of a round's messages, in order within each partition.
-type Locations = BTreeMap<TopicPartition, std::vec::IntoIter<Location>>;
+/// The records of a round's messages, in order within each partition.
+type Batches = BTreeMap<TopicPartition, Vec<Record>>;
 
 /// The task that commits the writes of one queue.
 struct TransactionWriter {
@@ -235,6 +241,9 @@ impl TransactionWriter {
             {
                 attempt.finish(Ok(Outcome::Retry));
             }
+            for attempt in take_conflicting(&mut round) {
+                attempt.finish(Ok(Outcome::Retry));
+            }
             if round.is_empty() {
                 continue;
             }
@@ -274,7 +283,9 @@ impl TransactionWriter {
 
     /// Writes a round in one transaction.
     async fn commit(&mut self, round: &[Attempt]) -> Result<(), Failure> {
-        let written = write_messages(self.producer.begin().await?, &self.stalled, round).await;
+        let batches = self.batches_of(round);
+        let producer = self.producer.begin().await?;
+        let written = write_messages(producer, &self.stalled, round, batches).await;
         let locations = written.map_err(Failure::OfWrite)?.ok_or(Failure::Stalled)?;
 
         // A retained copy records its topic's ID. Check that the messages have gone to that topic,
@@ -286,7 +297,7 @@ impl TransactionWriter {
             }
         }
 
-        let records = state_records(round, locations);
+        let records = state_records(round, &locations);
         let last_offset = self.producer.write_state(records).await?;
 
         // The new state must stay counted between its acknowledgement and its arrival in the table.
@@ -294,39 +305,74 @@ impl TransactionWriter {
         self.store
             .table()
             .hold_until_applied(last_offset, reservations.cloned().collect());
-        Ok(self.producer.commit().await?)
+        self.producer.commit().await?;
+
+        let messages = round.iter().flat_map(Attempt::messages);
+        for ((message, target), location) in messages.zip(locations) {
+            let last_writes = &self.topics.last_writes;
+            last_writes.insert(&message.name, target, location);
+        }
+        Ok(())
+    }
+
+    /// Returns the records of a round's messages, by partition.
+    fn batches_of(&self, round: &[Attempt]) -> Batches {
+        let mut batches = Batches::new();
+        for (message, target) in round.iter().flat_map(Attempt::messages) {
+            // The retained message of this name may have been written by another gateway.
+            let retained = self.store.table().retained(&message.name);
+            let retained_at = retained
+                .filter(|retained| retained.topic_id == target.topic.id.as_u128())
+                .map(|retained| retained.location);
+
+            let last_writes = &self.topics.last_writes;
+            let record = last_writes.record_for(message, target, retained_at);
+            batches.entry(target.position()).or_default().push(record);
+        }
+        batches
     }
 }
 
-/// Writes the messages of a round, and returns their locations. Returns `None` if partitions have
-/// not responded in time, and adds those to `stalled`.
+/// Removes the writes that retain a name which an earlier write of the round retains in another
+/// partition. Neither message could name the other as its predecessor, so a subscriber could end
+/// with a message other than the one that stays retained.
+fn take_conflicting(round: &mut Vec<Attempt>) -> Vec<Attempt> {
+    let mut partitions = HashMap::<String, i32>::new();
+    let conflicting = round.extract_if(.., |attempt| {
+        let retained = Vec::from_iter(attempt.messages().filter(|(message, _)| message.retain));
+        let has_conflict = retained.iter().any(|(message, target)| {
+            let earlier = partitions.get(&message.name);
+            earlier.is_some_and(|index| *index != target.index)
+        });
+
+        if !has_conflict {
+            for (message, target) in retained {
+                partitions.insert(message.name.clone(), target.index);
+            }
+        }
+        has_conflict
+    });
+    conflicting.collect()
+}
+
+/// Writes the messages of a round, and returns the location of each. Returns `None` if partitions
+/// have not responded in time, and adds those to `stalled`.
 async fn write_messages(
     producer: &mut TransactionalProducer,
     stalled: &StalledPartitions,
     round: &[Attempt],
-) -> Result<Option<Locations>> {
-    // Group the messages by partition.
-    let mut batches = BTreeMap::<_, Vec<_>>::new();
-    let mut stall_timeout = Duration::ZERO;
-    for attempt in round {
-        stall_timeout = stall_timeout.max(attempt.stall_timeout);
-        for (message, target) in attempt.write.messages.iter().zip(&attempt.targets) {
-            batches
-                .entry(target.position())
-                .or_default()
-                .push(message.to_record());
-        }
-    }
-
+    batches: Batches,
+) -> Result<Option<Vec<Location>>> {
     let mut sent = Vec::with_capacity(batches.len());
     for (partition, records) in batches {
         sent.push((producer.send_batch(&partition, records).await?, partition));
     }
 
     // Wait for the acknowledgements of all partitions, with one deadline.
-    let deadline = Instant::now() + stall_timeout;
+    let stall_timeout = round.iter().map(|attempt| attempt.stall_timeout).max();
+    let deadline = Instant::now() + stall_timeout.unwrap_or_default();
     let partition_count = sent.len();
-    let mut written = Locations::new();
+    let mut written = BTreeMap::new();
     for (deliveries, partition) in sent {
         let acknowledged = async {
             let mut locations = Vec::with_capacity(deliveries.len());
@@ -343,14 +389,24 @@ async fn write_messages(
             Err(_) => stalled.insert(partition),
         }
     }
-    Ok((written.len() == partition_count).then_some(written))
+    if written.len() < partition_count {
+        return Ok(None);
+    }
+
+    // Put the locations into the order of the messages.
+    let mut locations = Vec::new();
+    for (_, target) in round.iter().flat_map(Attempt::messages) {
+        let location = written.get_mut(&target.position()).and_then(Iterator::next);
+        locations.push(location.expect("each message is written"));
+    }
+    Ok(Some(locations))
 }
 
 /// Returns the names and IDs of the topics of a round's retained messages.
 fn retained_topics(round: &[Attempt]) -> BTreeSet<TopicKey> {
     let mut topics = BTreeSet::new();
     for attempt in round {
-        for (message, Target { topic, .. }) in attempt.write.messages.iter().zip(&attempt.targets) {
+        for (message, Target { topic, .. }) in attempt.messages() {
             if message.retain {
                 topics.insert(TopicKey {
                     name: Arc::clone(&topic.name),
@@ -363,16 +419,14 @@ fn retained_topics(round: &[Attempt]) -> BTreeSet<TopicKey> {
 }
 
 /// Returns the sessions and retained copies of a round.
-fn state_records(round: &[Attempt], mut locations: Locations) -> Vec<Record> {
+fn state_records(round: &[Attempt], locations: &[Location]) -> Vec<Record> {
+    let mut locations = locations.iter().copied();
     let mut records = Vec::new();
     for Attempt { write, targets, .. } in round {
         records.extend(write.session.clone());
         for (message, target) in write.messages.iter().zip(targets) {
-            // Take a location for every message, retained or not, to stay in step with the
-            // partition.
-            let location = locations
-                .get_mut(&target.position())
-                .and_then(Iterator::next);
+            // Take a location for every message, retained or not, to stay in step.
+            let location = locations.next();
             if !message.retain {
                 continue;
             }

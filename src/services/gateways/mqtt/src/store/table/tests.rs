@@ -289,7 +289,7 @@ fn share_is_due_for_deletion_only_without_sessions() {
         principal: "".into(),
     };
     let subscribed = Session {
-        subscriptions: vec![shared],
+        subscriptions: [shared].into_iter().collect(),
         ..Session::default()
     };
     let key = |client_id: &str| StateKey::Session(client_id.into());
