@@ -1,5 +1,6 @@
 """Redis and the Redis gateway behind one interface, and a connection that shows the protocol's bytes."""
 
+import re
 import socket
 import subprocess
 
@@ -11,6 +12,24 @@ from system.harness.ports import free_port, wait_for_port
 from system.harness.process import TIMEOUT_S, Process
 from system.harness.services import ServicesProcess
 from system.harness.web import request
+
+
+def parse_id(entry_id):
+    """Returns the two numbers of an ID. The second number of an automatic ID is the offset plus one."""
+    return tuple(map(int, (entry_id.decode() if isinstance(entry_id, bytes) else entry_id).split("-")))
+
+
+def ids_of(entries):
+    return [entry_id for entry_id, _ in entries]
+
+
+def without_times(reply):
+    """Replaces the time in each automatic ID with `T`."""
+    if isinstance(reply, list | tuple):
+        return type(reply)(map(without_times, reply))
+    if isinstance(reply, bytes):
+        return without_times(reply.decode())
+    return re.sub(r"\b\d{13}-(?=\d)", "T-", reply) if isinstance(reply, str) else reply
 
 
 class RawConnection:

@@ -16,7 +16,7 @@ from proton.utils import LinkDetached
 from system.gateways import amqp_support, mqtt_client
 from system.gateways.api_clients import Graphql, Grpc, grpc_fails, metric
 from system.gateways.mqtt_gateway import PERSISTENT, Gateway, payloads_before
-from system.gateways.redis_support import RedisEndpoint
+from system.gateways.redis_support import RedisEndpoint, without_times
 from system.harness.batches import batch, record, zigzag
 from system.harness.deployment import unique
 from system.harness.services import ServicesProcess
@@ -109,24 +109,21 @@ def test_subscribers_pass_an_undecodable_record(broker, services):
 
 
 def test_redis_stream_names_an_undecodable_entry(services, topic):
-    before, after = [("1-0", {"value": "before"})], [("3-0", {"value": "after"})]
     with services.redis.client(decode_responses=True) as client:
+        before, after = client.xrange(topic, count=1), client.xrevrange(topic, count=1)
+        assert [fields["value"] for _, fields in before + after] == ["before", "after"]
+        with pytest.raises(redis.ResponseError) as caught:
+            client.xrange(topic)
+        first, undecodable = before[0][0], str(caught.value).split()[-1]
         assert client.xlen(topic) == 3
-        assert (
-            client.xrange(topic, count=1) == client.xrange(topic, max="1") == client.xread({topic: 0})[0][1] == before
-        )
-        assert (
-            client.xrange(topic, "(2-0")
-            == client.xrevrange(topic, count=1)
-            == client.xread({topic: "2-0"})[0][1]
-            == after
-        )
+        assert client.xrange(topic, max=first) == client.xread({topic: 0})[0][1] == before
+        assert client.xrange(topic, f"({undecodable}") == client.xread({topic: undecodable})[0][1] == after
         for read in (
             lambda: client.xrange(topic),
             lambda: client.xrevrange(topic, count=2),
-            lambda: client.xread({topic: "1-0"}),
+            lambda: client.xread({topic: first}),
         ):
-            with pytest.raises(redis.ResponseError, match=f"{NAMED}.*ID 2-0"):
+            with pytest.raises(redis.ResponseError, match=rf"{NAMED}.*ID \d+-2$"):
                 read()
 
 
@@ -221,7 +218,8 @@ def test_batch_of_tiny_records_is_read_completely(broker, services):
     )
     assert [int(subscriber.message().payload) for _ in wanted] == list(wanted)
     with services.redis.client() as client:
-        assert client.xlen("tiny") == count and client.xrevrange("tiny", count=1) == [(b"%d-0" % count, {})]
+        assert client.xlen("tiny") == count
+        assert without_times(client.xrevrange("tiny", count=1)) == [(f"T-{count}", {})]
 
 
 def test_header_key_that_is_not_utf8_can_be_read_but_not_written(broker, services):
@@ -232,7 +230,7 @@ def test_header_key_that_is_not_utf8_can_be_read_but_not_written(broker, service
         with pytest.raises(redis.ResponseError, match="UTF-8"):
             client.xadd(topic, {b"\xfe": 1})
         write_batch(broker, topic, [record(0, 0, None, None, [(b"\xfe", b"1")])])
-        assert client.xrange(topic) == [(b"1-0", {b"\xfe": b"1"})]
+        assert [fields for _, fields in client.xrange(topic)] == [{b"\xfe": b"1"}]
     assert call("Read", topic=topic).records[0].headers[0].raw_key == b"\xfe"
 
 
@@ -267,7 +265,8 @@ def test_new_subscribers_get_nothing_from_behind_an_open_transaction(broker, ser
         broker.produce("open", ["new"])
         producer.commit_transaction()
         assert [mqtt.message().payload, next(stream).record.value, next_body(receiver)] == [b"new"] * 3
-        assert [channel.reply(), blocked.reply()] == ["*3 message open new", "*1 *2 open *1 *2 3-0 *2 value new"]
+        assert channel.reply() == "*3 message open new"
+        assert without_times(blocked.reply()) == "*1 *2 open *1 *2 T-3 *2 value new"
         assert graphql.event()["record"]["value"]["text"] == "new"
     stream.cancel()
 

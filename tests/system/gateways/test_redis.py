@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import redis
 
-from system.gateways.redis_support import RedisEndpoint, RedisGateway
+from system.gateways.redis_support import RedisEndpoint, RedisGateway, ids_of, parse_id, without_times
 from system.harness.cluster import Standalone
 from system.harness.deployment import unique
 from system.harness.foreground import SMALL
@@ -43,7 +43,8 @@ def raw(broker, gateway):
 
 def check_stream(broker, client, topic):
     """Compares every way of reading with a Kafka consumer."""
-    expected = [f"{it.offset() + 1}-0" for it in broker.consume(topic)]
+    expected = ids_of(client.xrange(topic))
+    assert [parse_id(it)[1] - 1 for it in expected] == [it.offset() for it in broker.consume(topic)]
     assert client.xlen(topic) == len(expected)
     for count in None, 1, 2:
         assert [it for it, _ in client.xrange(topic, count=count)] == expected[:count]
@@ -66,7 +67,10 @@ def test_entry_is_a_record(broker, client):
 def test_any_record_is_an_entry(broker, client):
     broker.produce(topic := broker.topic(), [None])
     broker.produce(topic, ["real"], headers=[("value", "forged"), ("null", None), ("redis.layout", "1,,0")])
-    assert client.xrange(topic) == [("1-0", {}), ("2-0", {"value": "real", "null": "", "redis.layout": "1,,0"})]
+    assert without_times(client.xrange(topic)) == [
+        ("T-1", {}),
+        ("T-2", {"value": "real", "null": "", "redis.layout": "1,,0"}),
+    ]
 
 
 def test_any_record_is_a_message(broker, raw):
@@ -82,13 +86,12 @@ def test_any_record_is_a_message(broker, raw):
 
 def test_stream_is_one_partition(broker, raw):
     topic = broker.topic(2)
-    assert [raw.call(it) for it in (f"XADD {topic}/1 * value a", f"XLEN {topic}/0", f"XLEN {topic}/1")] == [
-        "1-0",
-        ":0",
-        ":1",
-    ]
-    for command in f"XLEN {topic}", f"XADD {topic} * a 1", f"XADD {topic}/2 * a 1":
-        assert f"from {topic}/0 to {topic}/1" in raw.call(command)
+    first, second = f"{topic}@partition=0", f"{topic}@partition=1"
+    commands = [f"XADD {second} 1-0 value a", f"XLEN {first}", f"XLEN {second}", f"XGROUP CREATE {second} g 0"]
+    assert [raw.call(it) for it in commands] == ["1-0", ":0", ":1", "+OK"]
+    assert raw.call(f"XINFO GROUPS {first}") == "*0" and "cannot be deleted" in raw.call(f"DEL {first}")
+    for command in f"XLEN {topic}", f"XADD {topic} * a 1", f"XADD {topic}@partition=2 * a 1", f"DEL {topic}":
+        assert f"from {first} to {second}" in raw.call(command)
 
 
 def test_only_committed_records_are_entries(broker, gateway, client, raw):
@@ -110,7 +113,7 @@ def test_only_committed_records_are_entries(broker, gateway, client, raw):
         write(count)
         end()
     write(3)
-    assert "*2 22-0 *2 value a" in raw.reply() and client.xlen(topic) == 2
+    assert "*2 T-22 *2 value a" in without_times(raw.reply()) and client.xlen(topic) == 2
     check_stream(broker, client, topic)
 
 
@@ -121,7 +124,7 @@ def test_compacted_stream(broker, client):
 
     def is_compacted():
         # The new key rolls the segment. The ID shows how many offsets are in use.
-        offsets = int(client.xadd(topic, {"key": unique("key"), "value": "a"}).removesuffix("-0"))
+        _, offsets = parse_id(client.xadd(topic, {"key": unique("key"), "value": "a"}))
         return client.xlen(topic) == offsets - 4999
 
     broker.wait("the topic is compacted", is_compacted)
@@ -137,13 +140,13 @@ def test_length_is_cached_and_follows_retention_and_recreation(broker, gateway, 
     assert client.xlen(topic) == 300 and gateway.metric("stream_fetches_total") == fetches
     broker.delete_records(topic, 150)
     check_stream(broker, client, topic)
-    assert client.xadd(topic, {"a": 1}) == "301-0"
+    assert without_times(client.xadd(topic, {"a": 1})) == "T-301"
     broker.delete_topic(topic)
     assert client.xlen(topic) == 0
-    assert client.xadd(topic, {"a": 1}) == "1-0" and client.xlen(topic) == 1
+    assert without_times(client.xadd(topic, {"a": 1})) == "T-1" and client.xlen(topic) == 1
     for _ in range(2):
         broker.delete_topic(topic)
-        assert client.pipeline().xadd(topic, {"a": 1}).xlen(topic).execute() == ["1-0", 1]
+        assert without_times(client.pipeline().xadd(topic, {"a": 1}).xlen(topic).execute()) == ["T-1", 1]
 
 
 def test_publish_recreates_a_deleted_topic_with_fewer_partitions(broker, client):
@@ -162,11 +165,12 @@ def test_unsupported_and_excessive_commands(broker, raw):
     topic = broker.topic()
     for command, says in {
         "SET a 1": "unknown command 'SET'",
-        f"XADD {topic} 5-0 a 1": "explicit IDs",
-        f"XADD {topic} MAXLEN ~ 5 * a 1": "retention",
-        f"XRANGE {topic} 1700000000000 +": "is a time",
-        "XLEN a:b": "invalid stream name 'a:b'",
-        "XADD _schemas * a 1": "internal",
+        f"XDEL {topic} 1-0": "cannot be deleted from a log",
+        f"XSETID {topic} 1-0": "not supported",
+        f"XADD {topic} {1 << 62}-0 a 1": "below 2^62",
+        f"XLEN {'a' * 1025}": "at most 1024",
+        f"EXISTS {'a ' * 1025}": "at most 1024",
+        f"XGROUP CREATE {topic} {'a' * 257} $": "at most 256",
         r'PUBLISH "\xff" a': "UTF-8",
         f"SUBSCRIBE {'a' * 1025}": "at most 1024",
         f"PSUBSCRIBE {'*a' * 128}": "at most 127",
@@ -201,7 +205,7 @@ def test_input_of_a_blocked_client_is_limited(raw):
 
 
 def test_client_that_has_closed_its_sending_side_gets_its_replies(broker, raw):
-    raw.socket.sendall(f"XADD {broker.topic()} * a 1\n".encode())
+    raw.socket.sendall(f"XADD {broker.topic()} 1-0 a 1\n".encode())
     raw.socket.shutdown(socket.SHUT_WR)
     assert raw.rest() == "$3\r\n1-0\r\n"
 
@@ -219,13 +223,13 @@ def test_transaction_is_written_whole_or_not_at_all(broker, client):
             pipeline.execute_command(*command)
         with pytest.raises(redis.ResponseError, match=says):
             pipeline.execute()
-    assert client.pipeline().xadd(topic, {"a": 1}).execute() == ["1-0"]
+    assert without_times(client.pipeline().xadd(topic, {"a": 1}).execute()) == ["T-1"]
 
 
 def test_rejected_record_fails_no_other(broker, raw):
     topic = broker.topic(configs={"cleanup.policy": "compact"})
     raw.send(*(f"XADD {topic} * {fields}" for fields in ("key a value 1", "value keyless", "key b value 2")))
-    assert [raw.reply()[:4] for _ in range(3)] == ["1-0", "-ERR", "2-0"]
+    assert [without_times(raw.reply())[:4] for _ in range(3)] == ["T-1", "-ERR", "T-2"]
 
 
 def test_slow_subscriber_misses_nothing_and_large_range_is_an_error(client, raw):
@@ -282,11 +286,8 @@ def test_acls_decide_and_denials_are_audited(broker, gateway, client):
         name, f"topic:{readable}=read", f"topic:{writable}=write", f"topic:{missing}=write", "topic:sensors=read"
     )
     with gateway.raw(user) as raw:
-        assert [raw.call(f"XADD {writable} * a 1"), raw.call(f"XLEN {readable}"), client.xlen(writable)] == [
-            "1-0",
-            ":0",
-            1,
-        ]
+        assert without_times(raw.call(f"XADD {writable} * a 1")) == "T-1"
+        assert [raw.call(f"XLEN {readable}"), client.xlen(writable)] == [":0", 1]
         for command in (
             f"XADD {readable} * a 1",
             f"XLEN {writable}",
@@ -323,7 +324,7 @@ def test_revoked_acl_ends_subscriptions_and_blocked_reads(broker, gateway):
     user = broker.user(name := unique("user"), "topic:sensors=read")
     with gateway.raw(user) as subscriber, gateway.raw(user) as reader:
         subscriber.call("SUBSCRIBE sensors/a")
-        reader.send("XREAD BLOCK 0 STREAMS sensors/0 $")
+        reader.send("XREAD BLOCK 0 STREAMS sensors@partition=0 $")
         gateway.wait_for_blocked(1)
         broker.cli.run("acls", "remove", name, "-y")
         assert subscriber.rest().startswith("-NOPERM") and reader.reply().startswith("-NOPERM")
@@ -383,7 +384,7 @@ def test_tls(deploy):
             "-x",
             "XADD",
             "s",
-            "*",
+            "1-0",
             "a",
             stdin=LARGE,
         ) == ["1-0"]
@@ -404,7 +405,7 @@ def test_nothing_is_acknowledged_while_the_broker_is_down(deploy):
         gateway = RedisGateway(broker.start()).start()
         with gateway.raw() as writer, gateway.raw() as reader, gateway.raw() as subscriber:
             subscriber.call("SUBSCRIBE a")
-            assert writer.call("XADD s * a 1") == "1-0"
+            assert writer.call("XADD s 1-0 a 1") == "1-0"
             broker.node.kill()
             writer.send("XADD s * a 2")
             assert reader.call("XLEN s").startswith("-TRYAGAIN") and writer.reply().startswith(

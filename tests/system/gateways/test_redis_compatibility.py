@@ -38,7 +38,7 @@ def test_example_with_default_settings(server):
     printed = subprocess.check_output(
         [sys.executable, ROOT / "examples/gateways/redis_streams.py", f"redis://127.0.0.1:{server.port}"], text=True
     )
-    assert printed.endswith("-0 order-1 shipped\nsensors/kitchen 21.5\n")
+    assert printed.endswith(" order-1 shipped\nsensors/kitchen 21.5\n")
 
 
 def test_handshake(client):
@@ -186,9 +186,7 @@ def test_binary_fields(client, name):
 def test_range_bounds(server, name):
     client = server.client(decode_responses=True)
     for number in range(1, 6):
-        assert (
-            client.xadd(name, {"n": number}, f"{number}-0" if isinstance(server, RedisServer) else "*") == f"{number}-0"
-        )
+        assert client.xadd(name, {"n": number}, number) == f"{number}-0"
     for bounds, expected in {
         "- +": "12345",
         "2 4": "234",
@@ -270,6 +268,66 @@ def test_pipeline_sees_exactly_its_earlier_writes(client, name, transaction):
     first, second = client.xrange(name)
     assert replies == [None, 0, first[0], [first], second[0], 2]
     assert client.pipeline(transaction).publish(name, "a").ping().publish(name, "b").execute() == [0, True, 0]
+
+
+@pytest.mark.parametrize("transaction", [True, False])
+def test_pipelines_trim_and_acknowledge(client, name, transaction):
+    pipeline = client.pipeline(transaction)
+    for number in 1, 2, 2, 3:
+        pipeline.xadd(name, {"a": 1}, number, maxlen=2, approximate=False).xlen(name)
+    replies = pipeline.xadd(name, {"a": 1}, 4).xtrim(name, minid=3, approximate=False).exists(name).execute(False)
+    assert isinstance(replies.pop(4), redis.ResponseError)
+    assert replies == [b"1-0", 1, b"2-0", 2, 2, b"3-0", 2, b"4-0", 1, 1]
+
+    client.xgroup_create(name, "group", 0)
+    client.xreadgroup("group", "ann", {name: ">"})
+    pipeline.xack(name, "group", 3).xack(name, "missing", 4).xack(name, "group", 3, 4)
+    assert pipeline.execute() == [1, 0, 1]
+
+
+def test_approximate_xtrim_removes_hundreds(client, name):
+    pipeline = client.pipeline(transaction=False)
+    for number in range(1, 451):
+        pipeline.xadd(name, {"a": 1}, number)
+    pipeline.execute()
+    assert [client.xtrim(name, 400), client.xtrim(name, 0, limit=100), client.xtrim(name, minid=333)] == [0, 100, 200]
+    assert (
+        client.xtrim(name, 0, approximate=False) == 150 and client.xinfo_stream(name)["last-generated-id"] == b"450-0"
+    )
+
+
+def test_descriptions_of_a_stream_and_its_groups(client, name):
+    for number in 1, 2, 3:
+        client.xadd(name, {"n": number}, number)
+    client.xgroup_create(name, "group", 0)
+    assert [client.xgroup_createconsumer(name, "group", "ann") for _ in range(2)] == [1, 0]
+    client.xreadgroup("group", "bob", {name: ">"}, count=2)
+
+    [group] = client.xinfo_groups(name)
+    assert list(group.values()) == [b"group", 2, 2, b"2-0", 2, 1]
+    consumers = client.xinfo_consumers(name, "group")
+    assert [(consumer["name"], consumer["pending"]) for consumer in consumers] == [(b"ann", 0), (b"bob", 2)]
+    stream = client.xinfo_stream(name)
+    assert (stream["length"], stream["groups"], stream["last-entry"]) == (3, 1, (b"3-0", {b"n": b"3"}))
+    full = client.xinfo_stream(name, full=True)
+    assert (len(full["entries"]), full["groups"][0]["pel-count"], len(full["groups"][0]["consumers"])) == (3, 2, 2)
+
+
+def test_read_of_several_groups_delivers_nothing_if_one_is_missing(raw, name):
+    a, b = f"{name}:a", f"{name}:b"
+    for command in f"XADD {a} 1 n 1", f"XADD {b} 2 n 2", f"XGROUP CREATE {a} g 0":
+        raw.call(command)
+    assert raw.call(f"XREADGROUP GROUP g c STREAMS {a} {b} > >").startswith("-NOGROUP")
+    raw.call(f"XGROUP CREATE {b} g 0")
+    assert raw.call(f"XREADGROUP GROUP g c STREAMS {a} {b} > 0") == f"*2 *2 {a} *1 *2 1-0 *2 n 1 *2 {b} *0"
+
+
+def test_pubsub_describes_subscriptions(server, raw, name):
+    client = server.client(decode_responses=True)
+    raw.call(f"SUBSCRIBE {name}#1")
+    raw.call(f"PSUBSCRIBE {name}*")
+    assert client.pubsub_channels(f"{name}*") == [f"{name}#1"] and client.pubsub_numpat() >= 1
+    assert client.pubsub_numsub(f"{name}#1", name) == [(f"{name}#1", 1), (name, 0)]
 
 
 def test_transactions_do_not_interleave(server, name):

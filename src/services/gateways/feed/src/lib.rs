@@ -55,7 +55,7 @@ pub use routes::{RouteError, Routes, is_valid_filter, is_valid_name, matches};
 pub use send::{Outcome, Outgoing, send_records};
 pub use subscriber::{BATCH_BYTES, Event, Subscriber};
 pub use subscription::{Start, Subscription};
-pub use topic::{create_topic, describe, ensure_topic};
+pub use topic::{create_topic, create_topic_as, delete_topic, describe, ensure_topic};
 
 /// The pause after a transient error.
 pub const RETRY_PAUSE: Duration = Duration::from_millis(500);

@@ -61,10 +61,20 @@ pub async fn create_topic(
         replicas: None,
         configs: Vec::new(),
     };
+    create_topic_as(client, &topic).await
+}
 
+/// Like [`create_topic`], for a topic with a configuration of its own.
+///
+/// # Errors
+/// Same as [`ensure_topic`].
+pub async fn create_topic_as(
+    client: &mut Client<Tokio>,
+    topic: &NewTopic,
+) -> Result<Arc<Topic>, FeedError> {
     // Another client may create the topic at the same time, which is no error. The argument `false`
     // is `only_validate`.
-    match Box::pin(client.create_topic(&topic, false)).await {
+    match Box::pin(client.create_topic(topic, false)).await {
         Err(error) if error.error_code() != Some(ErrorCode::TopicAlreadyExists) => {
             return Err(error.into());
         }
@@ -74,13 +84,31 @@ pub async fn create_topic(
     // Wait until the broker's metadata has the topic.
     let deadline = Instant::now() + PROPAGATION_TIMEOUT;
     loop {
-        match describe(client, name).await {
+        match describe(client, &topic.name).await {
             Err(error) if error.is_unknown_topic() && Instant::now() < deadline => {
                 sleep(PROPAGATION_POLL).await
             }
             described => return described,
         }
     }
+}
+
+/// Deletes a topic, and waits until the broker's metadata no longer has it.
+///
+/// # Errors
+/// Fails like [`describe`], or if the user may not delete the topic.
+pub async fn delete_topic(client: &mut Client<Tokio>, name: &str) -> Result<(), FeedError> {
+    let deleted = describe(client, name).await?;
+    Box::pin(client.delete_topic(name)).await?;
+
+    let deadline = Instant::now() + PROPAGATION_TIMEOUT;
+    while Instant::now() < deadline
+        && let Ok(topic) = describe(client, name).await
+        && topic.id == deleted.id
+    {
+        sleep(PROPAGATION_POLL).await;
+    }
+    Ok(())
 }
 
 /// Checks that a topic is the one with this ID, and can be streamed.

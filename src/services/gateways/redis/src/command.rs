@@ -4,32 +4,76 @@
 //! of arguments, and converts the arguments. It checks everything that needs no broker, so that a
 //! malformed command is rejected before it can enter a transaction.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 
+use self::group::{parse_acknowledge, parse_claim, parse_group, parse_info, parse_pending};
+use self::stream::{parse_add, parse_count, parse_read, parse_trim};
 use crate::error::{RedisError, Result, printable};
-use crate::pubsub::SubscriptionKind;
+use crate::group::{Acknowledgements, GroupCommand};
+use crate::pubsub::{Inquiry, SubscriptionKind};
+use crate::reader::Reader;
 use crate::resp::{Protocol, number};
-use crate::stream::{
-    Query, RangeQuery, ReadRequest, ReadStart, StreamName, offset_range, to_record,
-};
-use crate::write::{Destination, Write};
+use crate::stream::{Query, RangeQuery, StreamName, id_range};
+use crate::write::Write;
 
+mod group;
+mod stream;
 #[cfg(test)]
 pub(crate) mod tests;
 
 /// The longest name of a channel or a client.
 const NAME_BYTES_MAX: usize = 1024;
-const READ_STREAMS_MAX: usize = 64;
+/// The most keys of `EXISTS` or `DEL`, each of which takes requests to a broker.
+const KEYS_MAX: usize = 1024;
+/// The supported commands that can have a wrong number of arguments.
+const NAMES_WITH_ARITY: &[&str] = &[
+    "auth",
+    "client",
+    "del",
+    "discard",
+    "echo",
+    "exec",
+    "exists",
+    "multi",
+    "ping",
+    "psubscribe",
+    "pttl",
+    "publish",
+    "pubsub",
+    "reset",
+    "select",
+    "subscribe",
+    "ttl",
+    "type",
+    "unlink",
+    "xack",
+    "xadd",
+    "xautoclaim",
+    "xclaim",
+    "xgroup",
+    "xinfo",
+    "xlen",
+    "xpending",
+    "xrange",
+    "xread",
+    "xreadgroup",
+    "xrevrange",
+    "xtrim",
+];
 
 /// A parsed request.
 pub(crate) enum Command {
     /// `PUBLISH` or `XADD`.
     Write(Write),
-    /// `XLEN`, `XRANGE` or `XREVRANGE`.
     Query(StreamName, Query),
-    Read(ReadRequest),
+    /// `XREAD` or `XREADGROUP`.
+    Read(Reader),
+    Group(GroupCommand),
+    Acknowledge(Acknowledgements),
+    Exists(Vec<StreamName>),
+    Delete(Vec<StreamName>),
+    /// `PUBSUB`.
+    Inquire(Inquiry),
     Subscribe(SubscriptionKind, Vec<String>),
     Unsubscribe(SubscriptionKind, Vec<String>),
     Multi,
@@ -77,24 +121,11 @@ impl Command {
             ("publish", [channel, message]) => {
                 Self::Write(Write::message(bounded_name(channel)?, message.clone()))
             }
-            ("xadd", [stream, rest @ ..]) if rest.len() >= 3 => {
-                Self::Write(parse_add(stream, rest)?)
-            }
-            ("xlen", [stream]) => Self::Query(StreamName::parse(stream)?, Query::Length),
-            ("xrange", [stream, first, last, options @ ..])
-            | ("xrevrange", [stream, last, first, options @ ..]) => {
-                let range = RangeQuery {
-                    offsets: offset_range(first, last)?,
-                    count: parse_count(options)?,
-                    is_reversed: name == "xrevrange",
-                };
-                Self::Query(StreamName::parse(stream)?, Query::Range(range))
-            }
-            ("xread", [_, _, _, ..]) => Self::Read(parse_read(arguments)?),
             ("subscribe", [_, ..]) => Self::Subscribe(Channel, channel_names(arguments)?),
             ("psubscribe", [_, ..]) => Self::Subscribe(Pattern, channel_names(arguments)?),
             ("unsubscribe", _) => Self::Unsubscribe(Channel, channel_names(arguments)?),
             ("punsubscribe", _) => Self::Unsubscribe(Pattern, channel_names(arguments)?),
+            ("pubsub", [subcommand, rest @ ..]) => Self::Inquire(parse_inquiry(subcommand, rest)?),
             ("multi", []) => Self::Multi,
             ("exec", []) => Self::Exec,
             ("discard", []) => Self::Discard,
@@ -110,14 +141,13 @@ impl Command {
             ("select", [_]) => return Err(RedisError::Invalid("DB index is out of range")),
             ("reset", []) => Self::Reset,
             ("quit", _) => Self::Quit,
-            // A supported command that no arm above has matched has the wrong number of arguments.
-            (
-                "publish" | "xadd" | "xlen" | "xrange" | "xrevrange" | "xread" | "subscribe"
-                | "psubscribe" | "multi" | "exec" | "discard" | "auth" | "ping" | "echo" | "client"
-                | "select" | "reset",
-                _,
-            ) => return Err(RedisError::Arity(name)),
-            _ => return Err(RedisError::UnknownCommand(printable(given_name))),
+            _ => match parse_stream_command(&name, arguments)? {
+                Some(command) => command,
+                None if NAMES_WITH_ARITY.contains(&name.as_str()) => {
+                    return Err(RedisError::Arity(name));
+                }
+                None => return Err(RedisError::UnknownCommand(printable(given_name))),
+            },
         })
     }
 
@@ -245,98 +275,66 @@ fn parse_client(subcommand: &[u8], arguments: &[Bytes]) -> Result<Command> {
     })
 }
 
-/// Parses the arguments of `XADD stream [NOMKSTREAM] * field value [field value ...]`.
-fn parse_add(stream: &[u8], mut arguments: &[Bytes]) -> Result<Write> {
-    // The options end at the ID, which must be `*`.
-    let mut may_create = true;
-    loop {
-        match keyword(take(&mut arguments)?).as_str() {
-            "*" => break,
-            "nomkstream" => may_create = false,
-            "maxlen" | "minid" => {
-                return Err(RedisError::Invalid(
-                    "MAXLEN and MINID are not supported: set the topic's retention.bytes or \
-                     retention.ms",
-                ));
-            }
-            _ => {
-                return Err(RedisError::Invalid(
-                    "explicit IDs are not supported, because an ID is an offset: use *",
-                ));
-            }
+/// Parses a subcommand of `PUBSUB`.
+fn parse_inquiry(subcommand: &[u8], arguments: &[Bytes]) -> Result<Inquiry> {
+    Ok(match (keyword(subcommand).as_str(), arguments) {
+        ("channels", [] | [_]) => Inquiry::Channels(channel_names(arguments)?.pop()),
+        ("numsub", _) => Inquiry::Subscribers(channel_names(arguments)?),
+        ("numpat", []) => Inquiry::Patterns,
+        (name @ ("channels" | "numpat"), _) => {
+            return Err(RedisError::Arity(format!("pubsub|{name}")));
         }
-    }
-
-    let (fields, unpaired) = arguments.as_chunks::<2>();
-    if fields.is_empty() || !unpaired.is_empty() {
-        return Err(RedisError::Arity("xadd".to_owned()));
-    }
-    if fields.iter().any(|[name, _]| str::from_utf8(name).is_err()) {
-        return Err(RedisError::Invalid(
-            "field names must be UTF-8, because they become Kafka headers",
-        ));
-    }
-
-    Ok(Write {
-        destination: Destination::Stream(StreamName::parse(stream)?),
-        record: to_record(fields),
-        may_create,
+        _ => return Err(RedisError::UnknownSubcommand(printable(subcommand))),
     })
 }
 
-/// Parses the optional `COUNT n` of a range. A negative count means 0.
-fn parse_count(options: &[Bytes]) -> Result<usize> {
-    match options {
-        [] => Ok(usize::MAX),
-        [option, count] if keyword(option) == "count" => Ok(integer(count)?.max(0) as usize),
-        _ => Err(RedisError::Syntax),
+fn stream_names(keys: &[Bytes]) -> Result<Vec<StreamName>> {
+    if keys.len() > KEYS_MAX {
+        return Err(RedisError::Limit(KEYS_MAX, "keys fit in a command"));
     }
+    keys.iter().map(|key| StreamName::parse(key)).collect()
 }
 
-/// Parses the arguments of `XREAD [COUNT n] [BLOCK ms] STREAMS stream... id...`. A count of 0 means
-/// no limit, and `BLOCK 0` waits forever.
-fn parse_read(mut arguments: &[Bytes]) -> Result<ReadRequest> {
-    let mut request = ReadRequest {
-        streams: Vec::new(),
-        count: usize::MAX,
-        block: None,
-    };
-
-    loop {
-        match keyword(take(&mut arguments)?).as_str() {
-            "streams" => break,
-            "count" => match integer(take(&mut arguments)?)? {
-                ..=0 => request.count = usize::MAX,
-                count => request.count = count as usize,
-            },
-            "block" => match integer(take(&mut arguments)?)? {
-                ..0 => return Err(RedisError::Invalid("timeout is negative")),
-                0 => request.block = Some(Duration::MAX),
-                ms => request.block = Some(Duration::from_millis(ms as u64)),
-            },
-            _ => return Err(RedisError::Syntax),
+/// Parses a command on streams. Returns `None` if no command has that name and number of arguments.
+fn parse_stream_command(name: &str, arguments: &[Bytes]) -> Result<Option<Command>> {
+    let query = |key: &[u8], query| StreamName::parse(key).map(|name| Command::Query(name, query));
+    Ok(Some(match (name, arguments) {
+        ("xadd", [key, rest @ ..]) if rest.len() >= 3 => Command::Write(parse_add(key, rest)?),
+        ("xlen", [key]) => query(key, Query::Length)?,
+        ("xrange", [key, first, last, options @ ..])
+        | ("xrevrange", [key, last, first, options @ ..]) => {
+            let range = RangeQuery {
+                ids: id_range(first, last)?,
+                count: parse_count(options)?,
+                is_reversed: name == "xrevrange",
+            };
+            query(key, Query::Range(range))?
         }
-    }
-
-    // The first half of the remaining arguments names the streams, and the second half has their
-    // IDs.
-    let (names, ids) = arguments.split_at(arguments.len() / 2);
-    if names.is_empty() || names.len() != ids.len() {
-        return Err(RedisError::Invalid(
-            "Unbalanced XREAD list of streams: each needs an ID or '$'",
-        ));
-    }
-    if names.len() > READ_STREAMS_MAX {
-        return Err(RedisError::Limit(
-            READ_STREAMS_MAX,
-            "streams can be read at once",
-        ));
-    }
-
-    for (name, id) in names.iter().zip(ids) {
-        request
-            .streams
-            .push((StreamName::parse(name)?, ReadStart::parse(id)?));
-    }
-    Ok(request)
+        ("xtrim", [key, options @ ..]) if options.len() >= 2 => {
+            query(key, Query::Trim(parse_trim(options)?))?
+        }
+        ("xread", [_, _, _, ..]) => Command::Read(parse_read(arguments, false)?),
+        ("xreadgroup", _) if arguments.len() >= 6 => Command::Read(parse_read(arguments, true)?),
+        ("xgroup", [subcommand, rest @ ..]) => parse_group(subcommand, rest)?,
+        ("xack", [key, group, ids @ ..]) if !ids.is_empty() => parse_acknowledge(key, group, ids)?,
+        ("xclaim", _) if arguments.len() >= 5 => parse_claim(arguments, false)?,
+        ("xautoclaim", _) if arguments.len() >= 5 => parse_claim(arguments, true)?,
+        ("xpending", [key, group, rest @ ..]) => parse_pending(key, group, rest)?,
+        ("xinfo", [subcommand, rest @ ..]) => parse_info(subcommand, rest)?,
+        ("exists", [_, ..]) => Command::Exists(stream_names(arguments)?),
+        ("del" | "unlink", [_, ..]) => Command::Delete(stream_names(arguments)?),
+        ("type", [key]) => query(key, Query::Type)?,
+        ("ttl" | "pttl", [key]) => query(key, Query::TimeToLive)?,
+        ("xdel" | "xdelex" | "xackdel", _) => {
+            return Err(RedisError::Invalid(
+                "single entries cannot be deleted from a log: use XACK, and XTRIM or MAXLEN",
+            ));
+        }
+        ("xsetid", _) => {
+            return Err(RedisError::Invalid(
+                "XSETID is not supported, because the last ID is that of the last entry",
+            ));
+        }
+        _ => return Ok(None),
+    }))
 }

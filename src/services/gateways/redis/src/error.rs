@@ -1,9 +1,11 @@
 //! The gateway's errors. The text of an error is sent as a RESP error, whose first word is the code
 //! that clients check.
 
-use tailwater_client::{Error, Undecodable};
+use tailwater_client::{Error, ErrorCode, Undecodable};
 use tailwater_feed::FeedError;
 use tailwater_service::ServiceError;
+
+use crate::stream::{EntryId, StreamName};
 
 /// The length at which a client's text is truncated in an error.
 const QUOTED_BYTES_MAX: usize = 128;
@@ -19,8 +21,7 @@ pub(crate) enum RedisError {
     #[error("ERR Protocol error: {0}")]
     Protocol(&'static str),
     #[error(
-        "ERR unknown command '{0}': this server supports only publish and subscribe, and streams \
-         without groups"
+        "ERR unknown command '{0}': this server supports only publish and subscribe, and streams"
     )]
     UnknownCommand(String),
     #[error("ERR unknown subcommand '{0}'")]
@@ -33,13 +34,34 @@ pub(crate) enum RedisError {
     Invalid(&'static str),
     #[error("ERR at most {0} {1}")]
     Limit(usize, &'static str),
+    #[error("ERR Invalid stream ID specified as stream command argument")]
+    InvalidId,
     #[error(
-        "ERR invalid stream name '{0}': expected TOPIC or TOPIC/PARTITION, with letters, digits, \
-         '.', '_' and '-' in TOPIC"
+        "ERR a stream is one partition: use a key from {key}@partition=0 to {key}@partition={last}"
     )]
-    StreamName(String),
-    #[error("ERR a stream is one partition: use a name from {topic}/0 to {topic}/{last}")]
-    Partition { topic: String, last: usize },
+    Partition { key: String, last: usize },
+    #[error("NOGROUP No such key '{key}' or consumer group '{group}'")]
+    NoGroup { key: String, group: String },
+    #[error("BUSYGROUP Consumer Group name already exists")]
+    BusyGroup,
+    #[error(
+        "ERR The XGROUP subcommand requires the key to exist. XGROUP CREATE with MKSTREAM creates \
+         it"
+    )]
+    NoStreamForGroup,
+    #[error(
+        "ERR the consumer groups of this stream have reached their limit of {0} MiB: acknowledge \
+         pending entries, delete consumers or groups, or use a smaller COUNT"
+    )]
+    GroupsFull(usize),
+    #[error(
+        "ERR the consumer groups in topic {topic} cannot be loaded, because offset {offset} is \
+         missing or has an unknown format: upgrade the gateway, or delete that topic and create \
+         the groups again"
+    )]
+    DamagedGroups { topic: String, offset: i64 },
+    #[error("TRYAGAIN other clients are changing the stream, or have a transaction open on it")]
+    Contended,
     #[error("ERR no route in --services-routes matches '{0}'")]
     NoRoute(String),
     #[error(
@@ -60,8 +82,8 @@ pub(crate) enum RedisError {
     #[error("EXECABORT Transaction discarded because of previous errors.")]
     ExecAbort,
     #[error(
-        "CROSSSLOT a transaction can use only one stream or channel; send the commands without \
-         MULTI, as with pipeline(transaction=False)"
+        "CROSSSLOT a transaction can use only one stream or channel, and XACK only with other XACK \
+         commands; send the commands without MULTI, as with pipeline(transaction=False)"
     )]
     CrossSlot,
     #[error("TRYAGAIN reading the stream takes too long")]
@@ -71,13 +93,15 @@ pub(crate) enum RedisError {
     #[error("ERR topic {topic}: {record}; continue past the ID {id}")]
     Undecodable {
         topic: String,
-        id: String,
+        id: EntryId,
         record: Box<Undecodable>,
     },
     /// A write that may have succeeded. Its code is not `TRYAGAIN`, because some clients would then
     /// repeat the command on their own, and could write the entry twice.
     #[error("ERR the write may or may not have succeeded: {0}")]
     UnknownOutcome(FeedError),
+    #[error("ERR the write has succeeded, but its result is unknown: {0}")]
+    UnknownResult(Box<RedisError>),
     #[error("{code} {0}", code = code_of(.0))]
     Kafka(FeedError),
 }
@@ -91,6 +115,30 @@ fn code_of(error: &FeedError) -> &'static str {
 }
 
 impl RedisError {
+    pub(crate) fn no_group(stream: &StreamName, group: &str) -> Self {
+        Self::NoGroup {
+            key: stream.to_string(),
+            group: printable(group.as_bytes()),
+        }
+    }
+
+    /// Wraps the error of a step after a write, so that no client repeats the command on its own.
+    pub(crate) fn after_write(self) -> Self {
+        Self::UnknownResult(Box::new(self))
+    }
+
+    /// Returns whether the broker has rejected a batch because of its records.
+    pub(crate) fn is_rejection(&self) -> bool {
+        use ErrorCode::{InvalidRecord, InvalidTimestamp, MessageTooLarge, RecordListTooLarge};
+        let Self::Kafka(FeedError::Kafka(error)) = self else {
+            return false;
+        };
+        matches!(
+            error.error_code(),
+            Some(InvalidRecord | InvalidTimestamp | MessageTooLarge | RecordListTooLarge)
+        )
+    }
+
     /// Returns whether the broker's ACLs have denied a request.
     pub(crate) fn is_denial(&self) -> bool {
         match self {

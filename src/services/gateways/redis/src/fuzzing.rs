@@ -14,9 +14,15 @@ const REQUEST_BYTES_MAX: usize = 2048;
 pub const SEEDS: &[&str] = &[
     "*3\r\n$7\r\nPUBLISH\r\n$1\r\na\r\n$0\r\n\r\n",
     "HELLO 3 AUTH 'a\\'' \"\\x41\\n\" SETNAME b\r\n",
-    "XADD s/1 NOMKSTREAM * value 1 key 2 redis.layout 1,0,1\n",
+    "XADD s:1@partition=1 NOMKSTREAM MAXLEN ~ 5 LIMIT 1 7-* value 1 key 2 redis.layout 1,0,1\n",
     "XREVRANGE s (9-1 - COUNT 2\n",
     "XREAD COUNT 1 BLOCK 0 STREAMS a b $ 1-0\n",
+    "XGROUP CREATE s g $ MKSTREAM ENTRIESREAD 1\n",
+    "XREADGROUP GROUP g c NOACK STREAMS a b > 0\n",
+    "XCLAIM s g c 5 1-1 2 IDLE 1 RETRYCOUNT 2 FORCE JUSTID LASTID 3\n",
+    "XAUTOCLAIM s g c 5 (1-1 COUNT 2\n",
+    "XPENDING s g IDLE 5 - + 9 c\n",
+    "XINFO STREAM s FULL COUNT 1\n",
     "PSUBSCRIBE a*[^b-c\\]]?\n",
 ];
 

@@ -6,22 +6,33 @@
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
+use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use serde_json::json;
-use tailwater_client::{Consumer, OffsetQuery, Producer, Tokio, Topic};
-use tailwater_feed::{Feeds, RawFormat, Routes, Start, Subscription, create_topic, describe};
+use tailwater_client::{Consumer, NewTopic, OffsetQuery, Producer, Tokio, Topic};
+use tailwater_feed::{
+    FeedError, Feeds, RawFormat, Routes, Start, Subscription, create_topic_as, delete_topic,
+    describe,
+};
 use tailwater_security::Operation;
 use tailwater_service::{Caller, ConnectedClient, Quota, ServiceContext};
 
+use crate::batch::single_batch_producer;
+use crate::cache::Cache;
 use crate::error::{RedisError, Result, printable};
+use crate::group::SharedReplica;
 use crate::pool::Pool;
 use crate::pubsub::ReceiverCounts;
-use crate::stream::LengthCache;
-use crate::transaction::single_batch_producer;
+use crate::stream::{Checkpoints, Spans};
+use crate::write::WrittenTopics;
 
 const RESENDERS_MAX: usize = 256;
+/// The most idle clients. Every user that adds entries needs a producer of its own.
+const IDLE_CONSUMERS_MAX: usize = 64;
+const IDLE_PRODUCERS_MAX: usize = 1024;
+const CACHE_EXPIRY_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Handles to the metrics, whose meanings are in [`Metrics::register`].
 #[derive(Default)]
@@ -32,6 +43,7 @@ pub(crate) struct Metrics {
     pub(crate) subscriptions: Gauge,
     pub(crate) blocked_clients: Gauge,
     pub(crate) stream_fetches: Counter,
+    pub(crate) trim_failures: Counter,
     shared_fetches: Gauge,
     fallback_fetches: Counter,
 }
@@ -57,13 +69,18 @@ impl Metrics {
         );
         gauge(
             "blocked_clients",
-            "Clients that wait in XREAD",
+            "Clients that wait in XREAD or XREADGROUP",
             &self.blocked_clients,
         );
         counter(
             "stream_fetches",
             "Fetches for stream commands",
             &self.stream_fetches,
+        );
+        counter(
+            "trim_failures",
+            "Failures to trim a stream after XADD",
+            &self.trim_failures,
         );
         gauge(
             "shared_fetches",
@@ -86,8 +103,10 @@ pub(crate) struct Gateway {
     pub(crate) metrics: Metrics,
     /// The number of subscriptions to each channel, which `PUBLISH` returns.
     pub(crate) receivers: Arc<ReceiverCounts>,
-    /// The record counts that `XLEN` has cached.
-    pub(crate) lengths: LengthCache,
+    pub(crate) lengths: Cache<Spans>,
+    pub(crate) checkpoints: Cache<Checkpoints>,
+    /// The consumer groups, by the topic that stores them.
+    pub(crate) replicas: Cache<Arc<SharedReplica>>,
     pub(crate) consumers: Pool<Consumer<Tokio>>,
     pub(crate) producers: Pool<Producer<Tokio>>,
     /// The quota of connections that resend the records of a rejected batch.
@@ -110,11 +129,23 @@ impl Gateway {
             routes,
             metrics,
             receivers: Arc::new(ReceiverCounts::new()),
-            lengths: LengthCache::default(),
-            consumers: Pool::new(Consumer::new),
-            producers: Pool::new(single_batch_producer),
+            lengths: Cache::default(),
+            checkpoints: Cache::default(),
+            replicas: Cache::default(),
+            consumers: Pool::new(Consumer::new, IDLE_CONSUMERS_MAX),
+            producers: Pool::new(single_batch_producer, IDLE_PRODUCERS_MAX).reading_uncommitted(),
             resenders: Quota::new(RESENDERS_MAX),
             next_client_id: AtomicI64::new(1),
+        }
+    }
+
+    /// Frees what the caches hold for streams that are no longer used. Never returns.
+    pub(crate) async fn expire_caches(&self) {
+        loop {
+            tokio::time::sleep(CACHE_EXPIRY_INTERVAL).await;
+            self.lengths.expire();
+            self.checkpoints.expire();
+            self.replicas.expire();
         }
     }
 
@@ -162,12 +193,17 @@ impl User {
         Ok(operations.concat().contains(&operation))
     }
 
-    pub(crate) async fn require_read(&self, topic: &str) -> Result<()> {
-        if self.may(Operation::Read, topic).await? {
-            Ok(())
-        } else {
-            Err(self.deny("Read", topic))
+    /// Fails unless the ACLs allow `Read`, `Write` or `Delete` on a topic.
+    pub(crate) async fn require(&self, operation: Operation, topic: &str) -> Result<()> {
+        if self.may(operation, topic).await? {
+            return Ok(());
         }
+        let name = match operation {
+            Operation::Write => "Write",
+            Operation::Delete => "Delete",
+            _ => "Read",
+        };
+        Err(self.deny(name, topic))
     }
 
     /// Returns a topic's current metadata, or `None` if it does not exist. A denial is reported for
@@ -189,6 +225,7 @@ impl User {
         &self,
         name: &str,
         partitions: Option<i32>,
+        configs: &[(&str, &str)],
     ) -> Result<Arc<Topic>> {
         if name.starts_with('_') {
             return Err(RedisError::Invalid(
@@ -196,14 +233,36 @@ impl User {
             ));
         }
 
+        let to_owned = |(key, value): &(&str, &str)| ((*key).to_owned(), (*value).to_owned());
+        let topic = NewTopic {
+            name: name.to_owned(),
+            partitions,
+            replicas: None,
+            configs: configs.iter().map(to_owned).collect(),
+        };
         let mut client = self.caller.client().await?;
-        let created = Box::pin(create_topic(&mut client, name, partitions)).await;
+        let created = Box::pin(create_topic_as(&mut client, &topic)).await;
         let topic = self.audited("Create", name, created)?;
 
         let details = json!({"partitions": topic.partitions.len()});
         self.caller
             .audit_change("CreateTopics", "Topic", name, details);
         Ok(topic)
+    }
+
+    /// Deletes a topic, and returns whether it existed.
+    pub(crate) async fn delete_topic(&self, name: &str) -> Result<bool> {
+        let mut client = self.caller.client().await?;
+        let deleted = Box::pin(delete_topic(&mut client, name)).await;
+        self.caller.state(WrittenTopics::default).remove(name);
+        if deleted.as_ref().is_err_and(FeedError::is_unknown_topic) {
+            return Ok(false);
+        }
+
+        self.audited("Delete", name, deleted)?;
+        self.caller
+            .audit_change("DeleteTopics", "Topic", name, json!({}));
+        Ok(true)
     }
 
     /// Returns a request to follow a topic.

@@ -2,9 +2,9 @@
 //! describes the mapping.
 //!
 //! `resp` turns a connection's bytes into arguments, `command` parses the arguments, and the
-//! connection's `session` executes the commands in order, using `write`, `transaction`, `stream`
-//! and `pubsub`. The gateway has no Kafka identity, so every request to a broker uses the caller's
-//! credentials.
+//! connection's `session` executes the commands in order, using `write`, `transaction`, `stream`,
+//! `group` and `pubsub`. The gateway has no Kafka identity, so every request to a broker uses the
+//! caller's credentials.
 //!
 //! ```
 //! use tailwater_service_host::Service;
@@ -12,15 +12,19 @@
 //! assert_eq!(tailwater_redis::RedisService.name(), "redis");
 //! ```
 
+mod batch;
+mod cache;
 mod command;
 mod error;
 #[doc(hidden)]
 pub mod fuzzing;
 mod gateway;
+mod group;
 mod keys;
 mod memory;
 mod pool;
 mod pubsub;
+mod reader;
 mod resp;
 mod session;
 mod stream;
@@ -84,16 +88,19 @@ impl Service for RedisService {
             let context = ServiceContext::new("redis", run.service, run.listener.local_addr()?)?;
             let gateway = Arc::new(Gateway::new(Arc::clone(&context), routes));
 
-            let handler = move |socket| session::serve(Arc::clone(&gateway), socket);
-            context
-                .serve_protocol(
-                    run.listener,
-                    Router::new(),
-                    SERVER_OPTIONS,
-                    handler,
-                    run.shutdown,
-                )
-                .await;
+            let served = Arc::clone(&gateway);
+            let handler = move |socket| session::serve(Arc::clone(&served), socket);
+            let server = context.serve_protocol(
+                run.listener,
+                Router::new(),
+                SERVER_OPTIONS,
+                handler,
+                run.shutdown,
+            );
+            tokio::select! {
+                () = server => {}
+                () = gateway.expire_caches() => {}
+            }
             Ok(())
         })
     }

@@ -19,14 +19,15 @@ use crate::error::Result;
 const LEASES_MAX: usize = 128;
 const USER_LEASES_MAX: usize = 16;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
-/// At this number of idle clients, the longest-idle one is closed.
-const IDLE_MAX: usize = 64;
 
 /// The consumers or the producers of all logins. They cannot use [`Caller::client`], which only
 /// lends a Kafka client, because a consumer or a producer must own its client.
 pub(crate) struct Pool<T> {
     create: fn(Client<Tokio>) -> T,
+    reads_uncommitted: bool,
     leases: Budget,
+    /// At this number of idle clients, the longest-idle one is closed.
+    idle_max: usize,
     /// The idle clients with their owners, most recently used first.
     idle: Mutex<VecDeque<(LoginId, T)>>,
 }
@@ -40,11 +41,21 @@ pub(crate) struct Lease<T> {
 }
 
 impl<T> Pool<T> {
-    pub(crate) fn new(create: fn(Client<Tokio>) -> T) -> Self {
+    pub(crate) fn new(create: fn(Client<Tokio>) -> T, idle_max: usize) -> Self {
         Self {
             create,
+            reads_uncommitted: false,
+            idle_max,
             leases: Budget::new(LEASES_MAX).with_owner_max(USER_LEASES_MAX),
             idle: Mutex::default(),
+        }
+    }
+
+    /// Lets the clients see the records of open transactions.
+    pub(crate) fn reading_uncommitted(self) -> Self {
+        Self {
+            reads_uncommitted: true,
+            ..self
         }
     }
 
@@ -56,13 +67,23 @@ impl<T> Pool<T> {
         let login = caller.login_id();
         let client = match self.take_idle(login) {
             Some(client) => client,
-            None => (self.create)(Box::pin(caller.connect()).await?),
+            None => (self.create)(Box::pin(self.connect(caller)).await?),
         };
         Ok(Box::new(Lease {
             client,
             login,
             _permit: permit,
         }))
+    }
+
+    async fn connect(&self, caller: &Caller) -> Result<Client<Tokio>> {
+        if !self.reads_uncommitted {
+            return Ok(caller.connect().await?);
+        }
+        let mut config = caller.kafka()?;
+        config.reads_uncommitted = true;
+        let connected = Client::connect(Tokio, config).await;
+        Ok(connected.map_err(ServiceError::from)?)
     }
 
     fn take_idle(&self, login: LoginId) -> Option<T> {
@@ -74,7 +95,7 @@ impl<T> Pool<T> {
 
     pub(crate) fn release(&self, lease: Lease<T>) {
         let mut idle = lock(&self.idle);
-        idle.truncate(IDLE_MAX - 1);
+        idle.truncate(self.idle_max - 1);
         idle.push_front((lease.login, lease.client));
     }
 }

@@ -1,7 +1,12 @@
 //! The expectations follow the Redis command reference, and `docs/redis.md` where the gateway
 //! differs.
 
+use std::time::Duration;
+
 use super::*;
+use crate::reader::Sources;
+use crate::stream::{Cursor, ReadStart};
+use crate::write::Destination;
 
 /// Parses a command whose arguments are separated by spaces.
 pub(crate) fn parse(line: &str) -> Result<Command> {
@@ -20,9 +25,9 @@ fn describe(command: Command) -> String {
     match command {
         Command::Write(Write {
             destination: Destination::Channel(channel),
-            record,
+            entry,
             ..
-        }) => format!("publish {channel} {:?}", record.value.unwrap()),
+        }) => format!("publish {channel} {:?}", entry.record.value.unwrap()),
         Command::Write(Write {
             destination: Destination::Stream(stream),
             may_create,
@@ -32,16 +37,20 @@ fn describe(command: Command) -> String {
         Command::Query(stream, Query::Range(range)) => {
             let order = if range.is_reversed { "last" } else { "first" };
             format!(
-                "{order} {} of {stream} {:?}",
+                "{order} {} of {stream} {}..={}",
                 count(range.count),
-                range.offsets
+                range.ids.start(),
+                range.ids.end()
             )
         }
         Command::Read(read) => {
-            let streams = read
-                .streams
-                .iter()
-                .map(|(name, start)| format!(" {name}@{start:?}"));
+            let Sources::Streams(readers) = &read.sources else {
+                panic!("the comparison with Redis covers XREADGROUP");
+            };
+            let streams = readers.iter().map(|reader| match reader.start {
+                ReadStart::Cursor(Cursor::After(id)) => format!(" {}@{id}", reader.name),
+                start => format!(" {}@{start:?}", reader.name),
+            });
             let block = match read.block {
                 None => String::new(),
                 Some(Duration::MAX) => " forever".to_owned(),
@@ -83,15 +92,15 @@ fn arguments_are_parsed() {
         ("XADD s/1 NoMkStream * a 1 b 2", "add s/1 create=false"),
         ("XADD s * MAXLEN 5", "add s create=true"),
         ("XLEN s", "length s"),
-        ("XRANGE s 2 4", "first all of s 1..4"),
-        ("XRANGE s 2 4 count 2", "first 2 of s 1..4"),
-        ("XRANGE s 2 4 COUNT 0", "first 0 of s 1..4"),
-        ("XRANGE s 2 4 COUNT -1", "first 0 of s 1..4"),
-        ("XREVRANGE s 4 2", "last all of s 1..4"),
-        ("XREVRANGE s (4-0 (2-0 COUNT 1", "last 1 of s 2..3"),
-        ("XREAD STREAMS s 0", "read all s@Offset(0)"),
+        ("XRANGE s 2 4-0", "first all of s 2-0..=4-0"),
+        ("XRANGE s 2 4-0 count 2", "first 2 of s 2-0..=4-0"),
+        ("XRANGE s 2 4-0 COUNT 0", "first 0 of s 2-0..=4-0"),
+        ("XRANGE s 2 4-0 COUNT -1", "first 0 of s 2-0..=4-0"),
+        ("XREVRANGE s 4-0 2", "last all of s 2-0..=4-0"),
+        ("XREVRANGE s (4-1 (2-0 COUNT 1", "last 1 of s 2-1..=4-0"),
+        ("XREAD STREAMS s 0", "read all s@0-0"),
         ("XREAD STREAMS a b/1 $ +", "read all a@End b/1@LastEntry"),
-        ("XREAD STREAMS count 5", "read all count@Offset(5)"),
+        ("XREAD STREAMS count 5", "read all count@5-0"),
         ("XREAD COUNT 2 STREAMS s $", "read 2 s@End"),
         ("XREAD COUNT 0 STREAMS s $", "read all s@End"),
         ("XREAD COUNT -1 STREAMS s $", "read all s@End"),
@@ -162,16 +171,15 @@ fn invalid_commands_are_explained() {
         ("GET k", "ERR unknown command 'GET'"),
         ("WATCH k", "ERR unknown command 'WATCH'"),
         ("A\r\n+OK", r"ERR unknown command 'A\r\n+OK'"),
-        ("XADD s 1-1 a 1", "ERR explicit IDs are not supported"),
-        (
-            "XADD s MAXLEN 5 * a 1",
-            "ERR MAXLEN and MINID are not supported",
-        ),
-        (
-            "XADD s MINID 5 * a 1",
-            "ERR MAXLEN and MINID are not supported",
-        ),
-        ("XADD a:b * a 1", "ERR invalid stream name 'a:b'"),
+        ("XADD s 0-0 a 1", "ERR The ID specified in XADD must be"),
+        ("XADD s MAXLEN -1 * a 1", "ERR The MAXLEN argument"),
+        ("XADD s MAXLEN 1 MINID 1 * a 1", "ERR syntax error, MAXLEN"),
+        ("XTRIM s MAXLEN 1 LIMIT 1", "ERR syntax error, LIMIT"),
+        ("XDEL s 1-1", "ERR single entries cannot be deleted"),
+        ("XGROUP CREATE s g", "ERR wrong number of arguments"),
+        ("XREADGROUP GROUP g c STREAMS s $", "ERR XREADGROUP takes >"),
+        ("XAUTOCLAIM s g c 0 0 COUNT 0", "ERR COUNT must be > 0"),
+        ("XPENDING s g - +", "ERR syntax error"),
         ("XRANGE s x +", "ERR Invalid stream ID"),
         ("XRANGE s - + COUNT", "ERR syntax error"),
         ("XRANGE s - + LIMIT 1", "ERR syntax error"),
@@ -184,7 +192,7 @@ fn invalid_commands_are_explained() {
         ("XREAD COUNT x STREAMS s 0", "ERR value is not an integer"),
         ("XREAD BLOCK -1 STREAMS s 0", "ERR timeout is negative"),
         ("XREAD STREAMS a b 0", "ERR Unbalanced"),
-        ("XREAD STREAMS s >", "ERR Invalid stream ID"),
+        ("XREAD STREAMS s >", "ERR The > ID"),
         ("HELLO 1", "NOPROTO"),
         ("HELLO 4", "NOPROTO"),
         ("HELLO 3 AUTH u", "ERR syntax error"),

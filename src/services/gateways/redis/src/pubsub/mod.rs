@@ -12,6 +12,7 @@
 //! matches each record's channel against the subscriptions.
 
 mod glob;
+mod inquiry;
 mod receivers;
 
 use std::collections::BTreeMap;
@@ -28,6 +29,7 @@ use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, timeout_at};
 
 pub(crate) use self::glob::Glob;
+pub(crate) use self::inquiry::Inquiry;
 use self::receivers::Receiver;
 pub(crate) use self::receivers::ReceiverCounts;
 use crate::error::{RedisError, Result, printable};
@@ -273,7 +275,7 @@ impl Subscriptions {
         let subscription = user.subscription(topic, OffsetQuery::HighWatermark);
         let mut located = subscription.locate().await;
         if located.as_ref().is_err_and(FeedError::is_unknown_topic) {
-            user.create_topic(topic, None).await?;
+            user.create_topic(topic, None, &[]).await?;
             located = subscription.locate().await;
         }
         let position = user.audited("Read", topic, located)?;

@@ -78,6 +78,25 @@ impl ReceiverCounts {
         count
     }
 
+    /// Returns the channels that have subscribers.
+    pub(super) fn channels(&self) -> Vec<String> {
+        let [channels, _] = &*self.tables.read().unwrap_or_else(PoisonError::into_inner);
+        channels.keys().cloned().collect()
+    }
+
+    /// Returns the number of subscriptions to a channel, without those to patterns.
+    pub(super) fn subscribers(&self, channel: &str) -> i64 {
+        let [channels, _] = &*self.tables.read().unwrap_or_else(PoisonError::into_inner);
+        let counted = channels.get(channel);
+        counted.map_or(0, |counted| counted.subscriptions)
+    }
+
+    /// Returns the number of distinct patterns.
+    pub(super) fn patterns(&self) -> usize {
+        let [_, patterns] = &*self.tables.read().unwrap_or_else(PoisonError::into_inner);
+        patterns.len()
+    }
+
     /// Counts a new subscription. Fails if a pattern is too long or exceeds a limit.
     pub(super) fn add(
         self: &Arc<Self>,

@@ -41,6 +41,8 @@ pub(crate) enum Reply {
     /// A value that is encoded already, in the same way for both protocols. Its buffer holds a
     /// reservation of its own in the user's memory.
     Encoded(Bytes),
+    /// A value that is encoded already, and has no reservation.
+    Fragment(Bytes),
 }
 
 impl Reply {
@@ -48,6 +50,14 @@ impl Reply {
 
     pub(crate) fn bulk(bytes: impl Into<Bytes>) -> Self {
         Self::Bulk(bytes.into())
+    }
+
+    /// Creates a map with these names.
+    pub(crate) fn fields(fields: impl IntoIterator<Item = (&'static str, Self)>) -> Self {
+        let pairs = fields.into_iter();
+        Self::Map(Vec::from_iter(
+            pairs.map(|(name, value)| [Self::bulk(name), value]),
+        ))
     }
 }
 
@@ -124,6 +134,7 @@ impl Output {
                 }
                 self.put_bytes(bytes);
             }
+            Reply::Fragment(bytes) => self.put_bytes(bytes),
             Reply::Push(items) if is_resp3 => self.put_all('>', items.len(), items, protocol),
             Reply::Push(items) | Reply::Array(items) => {
                 self.put_all('*', items.len(), items, protocol)

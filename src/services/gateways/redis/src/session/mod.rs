@@ -1,6 +1,6 @@
 //! One Redis connection's state, and the loop that executes its commands.
 //!
-//! [`Session::run`] waits for three things: requests, the result of a blocked `XREAD`, and
+//! [`Session::run`] waits for three things: requests, the result of a blocked read, and
 //! published messages. It executes requests in *turns*, which are runs of at most about
 //! [`TURN_BYTES`], so that a long pipeline does not starve the other two. Consecutive writes are
 //! collected and sent together, but replies are always in the order of the commands.
@@ -19,9 +19,11 @@ use self::identity::Identity;
 use crate::command::{Command, Credentials, Hello};
 use crate::error::{RedisError, Result};
 use crate::gateway::{Gateway, User};
+use crate::group::Acknowledgements;
 use crate::pubsub::Subscriptions;
+use crate::reader::Reader;
 use crate::resp::{Connection, Protocol, Reply, request_bytes};
-use crate::stream::{ReadRequest, Snapshot, StreamReader};
+use crate::stream::{Snapshot, count_existing, delete_streams};
 use crate::transaction::Transaction;
 use crate::write::{Write, write_all};
 
@@ -39,7 +41,7 @@ pub(crate) async fn serve(gateway: Arc<Gateway>, socket: Socket) {
         gateway,
         subscriptions: Subscriptions::default(),
         transaction: None,
-        writes: Vec::new(),
+        collected: Collected::Nothing,
         blocked_read: JoinSet::new(),
         has_quit: false,
     };
@@ -59,15 +61,48 @@ enum Admission {
     Queued,
 }
 
+/// Consecutive commands of one kind, which are written together.
+enum Collected {
+    Nothing,
+    Writes(Vec<Write>),
+    Acknowledgements(Acknowledgements),
+}
+
+impl Collected {
+    fn can_add(&self, command: &Command) -> bool {
+        match (self, command) {
+            (Self::Writes(_), Command::Write(_)) => true,
+            (Self::Acknowledgements(earlier), Command::Acknowledge(later)) => {
+                earlier.stream == later.stream
+            }
+            _ => false,
+        }
+    }
+
+    fn add_write(&mut self, write: Write) {
+        match self {
+            Self::Writes(writes) => writes.push(write),
+            _ => *self = Self::Writes(vec![write]),
+        }
+    }
+
+    fn add_acknowledgement(&mut self, later: Acknowledgements) {
+        match self {
+            Self::Acknowledgements(earlier) => earlier.extend(later),
+            _ => *self = Self::Acknowledgements(later),
+        }
+    }
+}
+
 struct Session {
     gateway: Arc<Gateway>,
     connection: Connection,
     identity: Identity,
     subscriptions: Subscriptions,
     transaction: Option<Transaction>,
-    /// Consecutive writes, which are completed before any other command and at the end of a turn.
-    writes: Vec<Write>,
-    /// The `XREAD` that is waiting, if any. Later commands wait for it, but messages are still
+    /// The writes that are completed before any other command, and at the end of a turn.
+    collected: Collected,
+    /// The read that is waiting, if any. Later commands wait for it, but messages are still
     /// delivered.
     blocked_read: JoinSet<Result<Reply>>,
     has_quit: bool,
@@ -126,9 +161,9 @@ impl Session {
             let admitted = self.admit(&request);
             drop(request);
 
-            // Anything but another write must wait for the collected writes, so that it sees their
+            // Any other kind of command must wait for the collected writes, so that it sees their
             // effects and its reply follows theirs.
-            if !matches!(admitted, Ok(Admission::Execute(Command::Write(_)))) {
+            if !matches!(&admitted, Ok(Admission::Execute(next)) if self.collected.can_add(next)) {
                 self.complete_writes().await?;
             }
 
@@ -176,12 +211,13 @@ impl Session {
 
     /// Writes the collected records, and sends the replies to their commands.
     async fn complete_writes(&mut self) -> Result<()> {
-        if !self.writes.is_empty() {
-            let user = self.user()?;
-            let writes = std::mem::take(&mut self.writes);
-            for reply in Box::pin(write_all(&user, writes)).await {
-                self.connection.send(reply).await?;
-            }
+        let replies = match std::mem::replace(&mut self.collected, Collected::Nothing) {
+            Collected::Nothing => return Ok(()),
+            Collected::Writes(writes) => Box::pin(write_all(&self.user()?, writes)).await,
+            Collected::Acknowledgements(commands) => commands.execute(&self.user()?).await,
+        };
+        for reply in replies {
+            self.connection.send(reply).await?;
         }
         Ok(())
     }
@@ -193,15 +229,27 @@ impl Session {
         let user = self.user();
         let reply = match command {
             Command::Write(write) => {
-                self.writes.push(write);
+                self.collected.add_write(write);
+                return Ok(Vec::new());
+            }
+            Command::Acknowledge(commands) => {
+                self.collected.add_acknowledgement(commands);
                 return Ok(Vec::new());
             }
             Command::Query(name, query) => {
                 let user = user?;
-                let stream = Box::pin(Snapshot::take(&user, &name)).await?;
-                Box::pin(query.execute(stream.as_ref())).await?
+                let mut stream = Box::pin(Snapshot::take(&user, &name)).await?;
+                Box::pin(query.execute(&name, stream.as_mut())).await?
             }
-            Command::Read(request) => return self.read(request).await.map(Vec::from_iter),
+            Command::Group(command) => Box::pin(command.execute(&user?)).await?,
+            Command::Exists(names) => {
+                Reply::Integer(Box::pin(count_existing(&*user?, &names)).await?)
+            }
+            Command::Delete(names) => {
+                Reply::Integer(Box::pin(delete_streams(&*user?, &names)).await?)
+            }
+            Command::Inquire(inquiry) => Box::pin(inquiry.execute(&*user?)).await?,
+            Command::Read(reader) => return self.read(reader).await.map(Vec::from_iter),
             Command::Subscribe(kind, names) => {
                 return Box::pin(self.subscriptions.subscribe(&*user?, kind, names)).await;
             }
@@ -221,7 +269,7 @@ impl Session {
                     .transaction
                     .take()
                     .ok_or(RedisError::Invalid("EXEC without MULTI"))?;
-                Box::pin(transaction.execute(&*user?)).await?
+                Box::pin(transaction.execute(&user?)).await?
             }
             Command::Discard => {
                 if self.transaction.take().is_none() {
@@ -258,18 +306,17 @@ impl Session {
         Ok(vec![reply])
     }
 
-    /// Executes `XREAD`. Returns `None` if it blocks.
-    async fn read(&mut self, request: ReadRequest) -> Result<Option<Reply>> {
-        let block = request.block;
-        let mut reader = StreamReader::new(self.user()?, request);
-        if let Some(reply) = reader.read().await? {
+    /// Executes `XREAD` or `XREADGROUP`. Returns `None` if it blocks.
+    async fn read(&mut self, mut reader: Reader) -> Result<Option<Reply>> {
+        let user = self.user()?;
+        if let Some(reply) = reader.read(&user).await? {
             return Ok(Some(reply));
         }
 
-        let Some(time) = block else {
+        let Some(time) = reader.block else {
             return Ok(Some(Reply::NullArray));
         };
-        self.blocked_read.spawn(reader.block(time));
+        self.blocked_read.spawn(reader.block(user, time));
         Ok(None)
     }
 
@@ -318,11 +365,7 @@ impl Session {
             ("role", Reply::bulk("master")),
             ("modules", Reply::Array(Vec::new())),
         ];
-        Ok(Reply::Map(
-            properties
-                .map(|(name, value)| [Reply::bulk(name), value])
-                .into(),
-        ))
+        Ok(Reply::fields(properties))
     }
 
     /// Puts the session into the state of a new connection.

@@ -14,6 +14,7 @@
 use bytes::Bytes;
 use tailwater_client::{Header, Record};
 
+use super::checkpoint::has_id_header;
 use crate::resp::number;
 
 const KEY: &[u8] = b"key";
@@ -52,7 +53,7 @@ pub(crate) fn to_record(fields: &[[Bytes; 2]]) -> Record {
 
     // Add the layout header if the fields would not read back exactly as given.
     let given = fields.iter().map(|[name, value]| [&name[..], &value[..]]);
-    if !given.eq(to_fields(&record)) {
+    if !given.eq(to_fields(&record)) || has_id_header(&record) {
         let to_text = |index: Option<usize>| index.map_or(String::new(), |index| index.to_string());
         let key = to_text(key_index);
         let value = to_text(value_index);

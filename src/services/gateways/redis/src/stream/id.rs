@@ -1,95 +1,163 @@
-//! Entry IDs.
-//!
-//! A Redis ID is two numbers, `MAJOR-SEQUENCE`. The record at offset N has the major number N + 1,
-//! because `0-0` is reserved, and its sequence number is always 0. An ID's major number is
-//! therefore also the offset of the first record *after* that ID:
-//!
-//! ```text
-//! offset    0      1      2
-//! ID        1-0    2-0    3-0        XRANGE 2 3 and XREAD after 1-0 both start at offset 1
-//! ```
+//! The syntax and the order of entry IDs. An ID is two numbers, `MILLISECONDS-SEQUENCE`.
 
-use std::ops::Range;
+use std::fmt;
+use std::ops::RangeInclusive;
+
+use serde::{Deserialize, Serialize};
 
 use crate::error::{RedisError, Result};
-use crate::resp::number;
+use crate::resp::{Reply, number};
 
-pub(crate) fn id_of(offset: i64) -> String {
-    format!("{}-0", offset + 1)
+/// The bound on the first number of an explicit ID, which must fit in a record's timestamp.
+const EXPLICIT_MS_END: u64 = 1 << 62;
+
+/// The ID of an entry. No entry has [`EntryId::MIN`].
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+#[serde(into = "String", try_from = "String")]
+pub(crate) struct EntryId {
+    pub(crate) ms: u64,
+    pub(crate) sequence: u64,
 }
 
-/// An ID as a client has written it.
-struct Id {
-    /// The first number, saturated at `i64::MAX`.
-    major: i64,
-    sequence: Option<u64>,
-}
+impl EntryId {
+    pub(crate) const MIN: Self = Self::new(0, 0);
+    pub(crate) const MAX: Self = Self::new(u64::MAX, u64::MAX);
 
-impl Id {
-    fn parse(text: &[u8]) -> Result<Self> {
-        let invalid =
-            || RedisError::Invalid("Invalid stream ID specified as stream command argument");
+    pub(crate) const fn new(ms: u64, sequence: u64) -> Self {
+        Self { ms, sequence }
+    }
+
+    /// Parses an ID, whose sequence number is 0 if it is missing.
+    pub(crate) fn parse(text: &[u8]) -> Result<Self> {
+        Self::parse_or(text, 0)
+    }
+
+    fn parse_or(text: &[u8], default_sequence: u64) -> Result<Self> {
         let mut parts = text.splitn(2, |byte| *byte == b'-');
-        let major = parts.next().and_then(number::<u64>).ok_or_else(invalid)?;
+        let ms = parts.next().and_then(number).ok_or(RedisError::InvalidId)?;
         let sequence = match parts.next() {
-            Some(digits) => Some(number::<u64>(digits).ok_or_else(invalid)?),
-            None => None,
+            Some(digits) => number(digits).ok_or(RedisError::InvalidId)?,
+            None => default_sequence,
         };
-        Ok(Self {
-            major: i64::try_from(major).unwrap_or(i64::MAX),
-            sequence,
-        })
+        Ok(Self { ms, sequence })
     }
 
-    /// Returns the offset of the first record whose ID is greater than this one.
-    fn offset_after(&self) -> i64 {
-        self.major
+    /// Returns the greatest ID below this one.
+    pub(crate) fn previous(self) -> Option<Self> {
+        match self.sequence.checked_sub(1) {
+            Some(sequence) => Some(Self::new(self.ms, sequence)),
+            None => Some(Self::new(self.ms.checked_sub(1)?, u64::MAX)),
+        }
     }
 
-    /// Returns the offset of the first record whose ID is not less than this one. A missing
-    /// sequence number counts as `default_sequence`.
-    fn offset_from(&self, default_sequence: u64) -> i64 {
-        match self.sequence.unwrap_or(default_sequence) {
-            0 => self.major - 1,
-            _ => self.major,
+    /// Returns the least ID above this one.
+    pub(crate) fn next(self) -> Option<Self> {
+        match self.sequence.checked_add(1) {
+            Some(sequence) => Some(Self::new(self.ms, sequence)),
+            None => Some(Self::new(self.ms.checked_add(1)?, 0)),
         }
     }
 }
 
-/// Converts the bounds of `XRANGE` to offsets. A bound is inclusive unless it starts with `(`. A
-/// missing sequence number is 0 in the first bound, and the greatest possible in the last.
-pub(crate) fn offset_range(first: &[u8], last: &[u8]) -> Result<Range<i64>> {
+impl fmt::Display for EntryId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.ms, self.sequence)
+    }
+}
+
+impl From<EntryId> for String {
+    fn from(id: EntryId) -> Self {
+        id.to_string()
+    }
+}
+
+impl TryFrom<String> for EntryId {
+    type Error = RedisError;
+
+    fn try_from(text: String) -> Result<Self> {
+        Self::parse(text.as_bytes())
+    }
+}
+
+impl From<EntryId> for Reply {
+    fn from(id: EntryId) -> Self {
+        Self::bulk(id.to_string())
+    }
+}
+
+/// Parses the bounds of a range, which may be empty. A bound is inclusive unless it starts with
+/// `(`. A missing sequence number is 0 in the first bound, and the greatest possible in the last.
+pub(crate) fn id_range(first: &[u8], last: &[u8]) -> Result<RangeInclusive<EntryId>> {
     let start = match first {
-        b"-" => 0,
-        b"+" => i64::MAX,
-        [b'(', id @ ..] => Id::parse(id)?.offset_after(),
-        id => Id::parse(id)?.offset_from(0),
+        b"-" => Some(EntryId::MIN),
+        b"+" => Some(EntryId::MAX),
+        [b'(', id @ ..] => EntryId::parse(id)?.next(),
+        id => Some(EntryId::parse(id)?),
     };
+    let start = start.ok_or(RedisError::Invalid("invalid start ID for the interval"))?;
+
     let end = match last {
-        b"-" => 0,
-        b"+" => i64::MAX,
-        [b'(', id @ ..] => Id::parse(id)?.offset_from(u64::MAX),
-        id => Id::parse(id)?.offset_after(),
+        b"-" => Some(EntryId::MIN),
+        b"+" => Some(EntryId::MAX),
+        [b'(', id @ ..] => EntryId::parse_or(id, u64::MAX)?.previous(),
+        id => Some(EntryId::parse_or(id, u64::MAX)?),
     };
-    Ok(start..end)
+    let end = end.ok_or(RedisError::Invalid("invalid end ID for the interval"))?;
+    Ok(start..=end)
 }
 
-/// The place in a stream at which `XREAD` starts.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum ReadStart {
-    Offset(i64),
-    /// `$`: only entries that are added later.
-    End,
-    /// `+`: the last existing entry.
-    LastEntry,
+/// The ID argument of `XADD`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NewId {
+    /// `*`.
+    Automatic,
+    /// `MILLISECONDS-*`.
+    InMillisecond(u64),
+    Exact(EntryId),
 }
 
-impl ReadStart {
-    pub(crate) fn parse(id: &[u8]) -> Result<Self> {
-        Ok(match id {
-            b"$" => Self::End,
-            b"+" => Self::LastEntry,
-            id => Self::Offset(Id::parse(id)?.offset_after()),
-        })
+impl NewId {
+    pub(crate) fn parse(text: &[u8]) -> Result<Self> {
+        if text == b"*" {
+            return Ok(Self::Automatic);
+        }
+        if let Some(digits) = text.strip_suffix(b"-*") {
+            let ms = number(digits).ok_or(RedisError::InvalidId)?;
+            return Ok(Self::InMillisecond(ms));
+        }
+
+        match EntryId::parse(text)? {
+            EntryId::MIN => Err(RedisError::Invalid(
+                "The ID specified in XADD must be greater than 0-0",
+            )),
+            id => Ok(Self::Exact(id)),
+        }
+    }
+
+    /// Returns the explicit ID of an entry that follows `last`.
+    pub(super) fn after(self, last: EntryId, now_ms: u64) -> Result<EntryId> {
+        let first_free_in = |ms| {
+            let next = last.next().filter(|next| next.ms == ms);
+            next.unwrap_or(EntryId::new(ms, 0))
+        };
+        let id = match self {
+            Self::Automatic => EntryId::new(now_ms, 0).max(last.next().unwrap_or(last)),
+            Self::InMillisecond(ms) => first_free_in(ms),
+            Self::Exact(id) => id,
+        };
+
+        if id <= last {
+            return Err(RedisError::Invalid(
+                "The ID specified in XADD is equal or smaller than the target stream top item",
+            ));
+        }
+        if id.ms >= EXPLICIT_MS_END {
+            return Err(RedisError::Invalid(
+                "the first number of an ID must be below 2^62, because it is a record's timestamp",
+            ));
+        }
+        Ok(id)
     }
 }

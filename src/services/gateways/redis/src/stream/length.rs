@@ -1,167 +1,203 @@
-//! The Redis command `XLEN`, which returns the number of records in a *stream*, one partition of a
-//! topic.
+//! Counts the entries of a stream, for `XLEN`, trimming and the lag of a group.
 //!
-//! The length cannot be computed from the offsets, because transaction markers, aborted records and
-//! compaction leave gaps. [`count`] therefore fetches the records and counts them. It caches the
-//! counts as *spans*, each a range of offsets with its number of records. The next call then reads
-//! only what is new at the end, and the one span that retention has cut at the start.
+//! The count cannot be computed from the offsets, because transaction markers, aborted records and
+//! compaction leave gaps. A [`Counter`] therefore fetches the records and counts them. It caches
+//! the counts as *spans*, each a range of offsets with its number of entries, so the next call
+//! reads only what is new. A span without gaps is *dense*, and any part of it can be counted without
+//! reading.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::Mutex;
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::ops::Range;
 
 use tailwater_security::Operation;
-use tailwater_service::lock;
-use tokio::time::Instant;
 
 use super::Snapshot;
 use crate::error::Result;
 
-/// At this number of cached streams, the longest-unused one is evicted.
-const STREAMS_MAX: usize = 1024;
-/// The time after which unused counts are dropped. Compaction may have been turned on and off again
-/// meanwhile, which would make them wrong.
-const UNUSED_MAX: Duration = Duration::from_mins(5);
-/// A span grows to at most this fraction of its stream, which limits what has to be counted again
-/// after retention.
+/// A span with gaps grows to at most this fraction of its stream, which limits what has to be read
+/// to count a part of it.
 const SPANS_PER_STREAM: i64 = 64;
 
 /// A range of offsets that has been counted.
 #[derive(Clone, Copy)]
 struct Span {
+    start: i64,
     end: i64,
-    records: i64,
+    entries: i64,
 }
 
-/// Disjoint spans, by their first offset.
-type Spans = BTreeMap<i64, Span>;
-
-/// One version of a partition's log. It includes the leader epoch, because a new leader may have
-/// truncated the log.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct LogId {
-    topic_id: u128,
-    partition: i32,
-    leader_epoch: Option<i32>,
+impl Span {
+    fn is_dense(self) -> bool {
+        self.entries == self.end - self.start
+    }
 }
 
-struct CachedSpans {
-    log: LogId,
-    used: Instant,
+/// The counted parts of one stream, which are disjoint.
+#[derive(Clone, Default)]
+pub(crate) struct Spans {
+    by_start: BTreeMap<i64, Span>,
+}
+
+impl Spans {
+    fn containing(&self, offset: i64) -> Option<Span> {
+        let (_, span) = self.by_start.range(..=offset).next_back()?;
+        (offset < span.end).then_some(*span)
+    }
+
+    /// Adds a span, and merges it into the previous one unless the result would be too wide.
+    fn insert(&mut self, mut span: Span, width_max: i64) {
+        if let Some(previous) = self.containing(span.start - 1) {
+            let merged = Span {
+                start: previous.start,
+                end: span.end,
+                entries: previous.entries + span.entries,
+            };
+            if merged.is_dense() || merged.end - merged.start <= width_max {
+                span = merged;
+            }
+        }
+        self.by_start.insert(span.start, span);
+    }
+}
+
+/// The counts of one snapshot. Its progress is cached when it is dropped, also after a timeout.
+pub(crate) struct Counter<'a> {
+    stream: &'a Snapshot<'a>,
     spans: Spans,
+    is_cached: bool,
 }
 
-/// The counted parts of streams. Only streams without compaction are cached, because they change
-/// only at their ends.
-#[derive(Default)]
-pub(crate) struct LengthCache {
-    /// The most recently used stream is first.
-    streams: Mutex<VecDeque<CachedSpans>>,
-}
-
-impl LengthCache {
-    fn get(&self, log: LogId) -> Option<Spans> {
-        let streams = lock(&self.streams);
-        let cached = streams.iter().find(|cached| cached.log == log)?;
-        (cached.used.elapsed() < UNUSED_MAX).then(|| cached.spans.clone())
+impl<'a> Counter<'a> {
+    /// Creates an exact counter. Compaction can remove records anywhere, so it rules out the cache.
+    pub(crate) async fn new(stream: &'a Snapshot<'a>) -> Result<Self> {
+        if may_be_compacted(stream).await? {
+            return Ok(Self {
+                stream,
+                spans: Spans::default(),
+                is_cached: false,
+            });
+        }
+        Ok(Self::ignoring_compaction(stream))
     }
 
-    fn set(&self, log: LogId, spans: Spans) {
-        let mut streams = lock(&self.streams);
-        streams.retain(|cached| cached.log != log);
-        streams.truncate(STREAMS_MAX - 1);
-        streams.push_front(CachedSpans {
-            log,
-            used: Instant::now(),
+    /// Creates a counter that may include entries that compaction has removed in the last minutes.
+    pub(super) fn ignoring_compaction(stream: &'a Snapshot<'a>) -> Self {
+        let lengths = &stream.user.gateway.lengths;
+        let mut spans = lengths.with(stream.log(), |spans| spans.clone());
+
+        // Drop the spans that retention has deleted, or has cut at an unknown count.
+        let start = stream.offsets.start;
+        let is_usable = |span: &Span| span.start >= start || (span.is_dense() && span.end > start);
+        spans.by_start.retain(|_, span| is_usable(span));
+        Self {
+            stream,
             spans,
-        });
+            is_cached: true,
+        }
+    }
+
+    /// Returns the number of entries in a range of offsets.
+    pub(crate) async fn count(&mut self, offsets: Range<i64>) -> Result<i64> {
+        Ok(Box::pin(self.walk(offsets, i64::MAX)).await?.entries)
+    }
+
+    /// Returns the offset after the stream's first `entries` entries.
+    pub(super) async fn skip(&mut self, entries: i64) -> Result<i64> {
+        let offsets = self.stream.offsets.clone();
+        Ok(Box::pin(self.walk(offsets, entries)).await?.end)
+    }
+
+    /// Returns the longest span at the start of `offsets` that is needed to reach `entries_max`.
+    async fn walk(&mut self, offsets: Range<i64>, entries_max: i64) -> Result<Span> {
+        let start = offsets.start.max(self.stream.offsets.start);
+        let mut total = Span {
+            start,
+            end: start,
+            entries: 0,
+        };
+
+        // A step can be empty if its fetch makes no progress. That ends at the snapshot's deadline.
+        while total.end < offsets.end && total.entries < entries_max {
+            let step = self.step(total.end..offsets.end, entries_max - total.entries);
+            let step = step.await?;
+            total.end = step.end;
+            total.entries += step.entries;
+        }
+        Ok(total)
+    }
+
+    /// Counts at most `entries_max` entries at the start of `offsets`, with at most one fetch.
+    async fn step(&mut self, offsets: Range<i64>, entries_max: i64) -> Result<Span> {
+        let start = offsets.start;
+        let known = self.spans.containing(start);
+        if let Some(span) = known {
+            if span.is_dense() {
+                let entries = (span.end.min(offsets.end) - start).min(entries_max);
+                return Ok(Span {
+                    start,
+                    end: start + entries,
+                    entries,
+                });
+            }
+            if span.start == start && span.end <= offsets.end && span.entries <= entries_max {
+                return Ok(span);
+            }
+        }
+
+        // Read up to the end of the known span, or else up to the start of the next.
+        let next_start = self.spans.by_start.range(start..).next();
+        let boundary = known.map(|span| span.end);
+        let boundary = boundary.or(next_start.map(|(start, _)| *start));
+        let mut window = start..boundary.unwrap_or(i64::MAX).min(offsets.end);
+        let fetched = self.stream.fetch(&mut window).await?;
+
+        let mut span = Span {
+            start,
+            end: window.start,
+            entries: fetched.len() as i64,
+        };
+        if known.is_none() && span.end > start {
+            let width = self.stream.offsets.end - self.stream.offsets.start;
+            self.spans.insert(span, width / SPANS_PER_STREAM);
+        }
+        if span.entries > entries_max {
+            span.end = fetched[entries_max as usize].offset;
+            span.entries = entries_max;
+        }
+        Ok(span)
     }
 }
 
-/// Returns the number of entries. A call that times out leaves its progress in the cache.
-pub(super) async fn count(stream: &Snapshot<'_>) -> Result<i64> {
-    let Snapshot {
-        user,
-        topic,
-        partition,
-        ..
-    } = stream;
-
-    // Without this permission there is no way to rule out compaction, so the cache cannot be used.
-    if !user.may(Operation::DescribeConfigs, &topic.name).await? {
-        return count_with(stream, &mut Spans::new()).await;
+impl Drop for Counter<'_> {
+    fn drop(&mut self) {
+        if self.is_cached {
+            let counted = std::mem::take(&mut self.spans);
+            let lengths = &self.stream.user.gateway.lengths;
+            lengths.with(self.stream.log(), |spans| *spans = counted);
+        }
     }
-
-    let cache = &user.gateway.lengths;
-    let leader_epoch = topic
-        .partition(*partition)
-        .map(|partition| partition.leader_epoch);
-    let log = LogId {
-        topic_id: topic.id.as_u128(),
-        partition: *partition,
-        leader_epoch,
-    };
-
-    // Compaction can remove records anywhere, so forget what has been counted.
-    if is_compacted(stream).await? {
-        cache.set(log, Spans::new());
-        return count_with(stream, &mut Spans::new()).await;
-    }
-
-    let mut spans = cache.get(log).unwrap_or_default();
-    let counted = count_with(stream, &mut spans).await;
-    cache.set(log, spans);
-    counted
 }
 
-/// Returns whether the topic is compacted. An unknown cleanup policy counts as compaction.
-async fn is_compacted(stream: &Snapshot<'_>) -> Result<bool> {
-    let mut client = stream.user.caller.client().await?;
-    let configs = Box::pin(client.configs(&stream.topic.name)).await?;
+/// Returns whether the topic is compacted, or the user cannot find out.
+pub(super) async fn may_be_compacted(stream: &Snapshot<'_>) -> Result<bool> {
+    let user = stream.user;
+    let topic = &stream.topic.name;
+    if !user.may(Operation::DescribeConfigs, topic).await? {
+        return Ok(true);
+    }
+
+    let mut client = user.caller.client().await?;
+    let configs = Box::pin(client.configs(topic)).await?;
     let policy = configs
         .into_iter()
         .find(|config| config.name == "cleanup.policy");
     let policy = policy.and_then(|config| config.value);
-    Ok(policy.is_none_or(|policy| policy.contains("compact")))
-}
+    let is_compacted = policy.is_none_or(|policy| policy.contains("compact"));
 
-/// Counts the parts of the stream that `spans` lacks, and adds them to `spans`. Returns the total.
-async fn count_with(stream: &Snapshot<'_>, spans: &mut Spans) -> Result<i64> {
-    let mut next = stream.offsets.start;
-    let end = stream.offsets.end;
-    let width_max = (end - next) / SPANS_PER_STREAM;
-
-    // Drop the spans that are no longer entirely in the stream.
-    spans.retain(|start, span| *start >= next && span.end <= end);
-
-    while next < end {
-        // Take the known span that starts here, or count one fetch of the gap before the next span.
-        let span = match spans.remove(&next) {
-            Some(span) => span,
-            None => {
-                let gap_end = spans.range(next..).next().map_or(end, |(start, _)| *start);
-                let mut missing = next..gap_end;
-                let records = stream.fetch(&mut missing).await?.len() as i64;
-                Span {
-                    end: missing.start,
-                    records,
-                }
-            }
-        };
-        if span.end == next {
-            // The fetch made no progress. Retrying ends at the snapshot's deadline.
-            continue;
-        }
-
-        // Merge the span into the previous one, unless the result would be too wide.
-        match spans.range_mut(..next).next_back() {
-            Some((start, previous)) if span.end - start <= width_max => {
-                previous.end = span.end;
-                previous.records += span.records;
-            }
-            _ => _ = spans.insert(next, span),
-        }
-        next = span.end;
+    // Forget what has been counted, because compaction may be turned off again.
+    if is_compacted {
+        let lengths = &user.gateway.lengths;
+        lengths.with(stream.log(), |spans| *spans = Spans::default());
     }
-    Ok(spans.values().map(|span| span.records).sum())
+    Ok(is_compacted)
 }

@@ -9,11 +9,13 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_client::{OffsetLookup, OffsetQuery, Record, Topic, Undecodable};
+use tailwater_client::{OffsetLookup, OffsetQuery, Topic, Undecodable};
 use tailwater_feed::{FeedError, decode_queue};
+use tailwater_security::Operation;
 use tokio::time::Instant;
 
-use super::{StreamName, id_of};
+use super::{EntryId, StoredEntry, StreamName};
+use crate::cache::LogId;
 use crate::error::{RedisError, Result};
 use crate::gateway::User;
 
@@ -23,13 +25,11 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 /// a new leader.
 const FETCH_WAIT: Duration = Duration::from_millis(100);
 const FETCH_BYTES: usize = 4 << 20;
-/// The Unix times in milliseconds from 2001 to 2286.
-const PLAUSIBLE_TIMES_MS: Range<i64> = 1_000_000_000_000..10_000_000_000_000;
 
 /// A stream that the user may read. Records that are added later are not part of it.
 pub(crate) struct Snapshot<'a> {
-    pub(super) user: &'a User,
-    pub(super) topic: Arc<Topic>,
+    pub(crate) user: &'a User,
+    pub(crate) topic: Arc<Topic>,
     pub(super) partition: i32,
     /// From the log start offset to the last stable offset.
     pub(crate) offsets: Range<i64>,
@@ -39,27 +39,46 @@ pub(crate) struct Snapshot<'a> {
 impl<'a> Snapshot<'a> {
     /// Looks up a stream. Returns `None` if its topic does not exist.
     pub(crate) async fn take(user: &'a User, name: &StreamName) -> Result<Option<Self>> {
-        user.require_read(&name.topic).await?;
+        user.require(Operation::Read, &name.topic).await?;
         let Some(topic) = user.find_topic("Read", &name.topic).await? else {
             return Ok(None);
         };
         name.check(topic.partitions.len())?;
 
-        let mut stream = Self {
-            user,
-            topic,
-            partition: name.partition(),
-            offsets: 0..0,
-            deadline: Instant::now() + SCAN_TIMEOUT,
-        };
-        let start = stream.look_up(OffsetQuery::Earliest).await?;
-        let end = stream.look_up(OffsetQuery::Latest).await?;
-        stream.offsets = start..end;
+        let mut stream = Self::empty(user, topic, name.partition());
+        stream.refresh().await?;
         Ok(Some(stream))
     }
 
+    /// Creates a snapshot without offsets.
+    pub(crate) fn empty(user: &'a User, topic: Arc<Topic>, partition: i32) -> Self {
+        Self {
+            user,
+            topic,
+            partition,
+            offsets: 0..0,
+            deadline: Instant::now() + SCAN_TIMEOUT,
+        }
+    }
+
+    /// Looks up the partition's current offsets.
+    pub(crate) async fn refresh(&mut self) -> Result<()> {
+        let start = self.look_up(OffsetQuery::Earliest).await?;
+        let end = self.look_up(OffsetQuery::Latest).await?;
+        self.offsets = start..end;
+        Ok(())
+    }
+
+    pub(crate) fn topic_id(&self) -> u128 {
+        self.topic.id.as_u128()
+    }
+
+    pub(crate) fn log(&self) -> LogId {
+        LogId::new(&self.topic, self.partition)
+    }
+
     /// Returns the partition's current offset for a query.
-    pub(super) async fn look_up(&self, at: OffsetQuery) -> Result<i64> {
+    pub(crate) async fn look_up(&self, at: OffsetQuery) -> Result<i64> {
         let mut client = self.user.caller.client().await?;
         let query = [OffsetLookup::new(
             Arc::clone(&self.topic.name),
@@ -70,29 +89,9 @@ impl<'a> Snapshot<'a> {
         Ok(self.user.audited("Read", &self.topic.name, found)?[0])
     }
 
-    /// Returns the part of `wanted` that is in the stream.
-    ///
-    /// # Errors
-    /// A bound looks like a timestamp, as IDs do in Redis, and is far beyond the stream's end.
-    /// Taking it as an offset would select the wrong entries.
-    pub(super) fn clamp(&self, wanted: &Range<i64>) -> Result<Range<i64>> {
-        // A Redis client may send a time as an ID, such as `1700000000000-0`.
-        let is_time =
-            |bound: i64| PLAUSIBLE_TIMES_MS.contains(&bound) && bound / 2 > self.offsets.end;
-        if is_time(wanted.start) || is_time(wanted.end) {
-            return Err(RedisError::Invalid(
-                "the ID is a time, but the IDs of this server are offsets",
-            ));
-        }
-        Ok(wanted.start.max(self.offsets.start)..wanted.end.min(self.offsets.end))
-    }
-
-    /// Fetches some records from the start of `offsets`, and advances the start past those records
+    /// Fetches some entries from the start of `offsets`, and advances the start past those entries
     /// and any gaps. The result can be empty even if records remain.
-    pub(super) async fn fetch(
-        &self,
-        offsets: &mut Range<i64>,
-    ) -> Result<Vec<Result<Record, Undecodable>>> {
+    pub(crate) async fn fetch(&self, offsets: &mut Range<i64>) -> Result<Vec<StoredEntry>> {
         if Instant::now() >= self.deadline {
             return Err(RedisError::ScanTimedOut);
         }
@@ -128,15 +127,17 @@ impl<'a> Snapshot<'a> {
         let Some(fetched) = fetched else {
             return Ok(Vec::new());
         };
-        offsets.start = fetched.next_offset;
-        Ok(fetched.into_entries().collect())
+        offsets.start = fetched.next_offset.min(offsets.end);
+        let entries = fetched.into_entries();
+        let entries = entries.filter_map(|record| StoredEntry::new(record, self.topic_id()));
+        Ok(entries.collect())
     }
 
     /// Returns the error of a reply that would have to include `record`.
-    pub(super) fn undecodable(&self, record: Undecodable) -> RedisError {
+    pub(super) fn undecodable(&self, id: EntryId, record: Undecodable) -> RedisError {
         RedisError::Undecodable {
             topic: self.topic.name.to_string(),
-            id: id_of(record.offset),
+            id,
             record: Box::new(record),
         }
     }

@@ -33,19 +33,35 @@ fn transaction_uses_one_stream_or_channel() {
             1,
         ),
         ("XADD s * a 1; XADD t * a 1", "QUEUED CROSSSLOT", 1),
-        ("XADD s/0 * a 1; XADD s/1 * a 1", "QUEUED CROSSSLOT", 1),
+        (
+            "XADD s@partition=0 * a 1; XADD s@partition=1 * a 1",
+            "QUEUED CROSSSLOT",
+            1,
+        ),
         ("XADD s * a 1; XLEN t; XLEN s", "QUEUED CROSSSLOT QUEUED", 1),
         ("XRANGE s - +; XADD t * a 1", "QUEUED CROSSSLOT", 0),
         ("PUBLISH c 1; PUBLISH d 1", "QUEUED CROSSSLOT", 1),
         ("PUBLISH s 1; XADD s * a 1", "QUEUED CROSSSLOT", 1),
         ("XREAD STREAMS s 0; XADD t * a 1", "ERR QUEUED", 1),
+        (
+            "XACK s g 1; XACK s h 2; XACK t g 1",
+            "QUEUED QUEUED CROSSSLOT",
+            0,
+        ),
+        (
+            "XACK s g 1; XADD s * a 1; XLEN s",
+            "QUEUED CROSSSLOT CROSSSLOT",
+            0,
+        ),
+        ("XADD s * a 1; XACK s g 1", "QUEUED CROSSSLOT", 1),
+        ("XTRIM s MAXLEN 1; EXISTS s; DEL s", "QUEUED QUEUED ERR", 0),
         ("SUBSCRIBE c; UNSUBSCRIBE", "ERR ERR", 0),
         ("AUTH p; HELLO 3; CLIENT ID; INFO", "ERR ERR ERR ERR", 0),
     ];
     for (commands, replies, records) in rows {
         let mut transaction = Transaction::default();
         assert_eq!(queue(&mut transaction, commands), replies, "{commands}");
-        assert_eq!(transaction.records.len(), records, "{commands}");
+        assert_eq!(transaction.writes.len(), records, "{commands}");
         assert_eq!(
             transaction.steps.len(),
             replies.matches("QUEUED").count(),
