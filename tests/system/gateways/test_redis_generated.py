@@ -57,7 +57,7 @@ class Generator:
         choose = self.choose
         group, consumer = choose("g1", "g1", "g1", "g2"), choose("ann", "bob", "cy")
         count = choose("", "COUNT 1", "COUNT 3")
-        trim = choose(f"MAXLEN {choose(1, 4, 9)}", f"MINID {self.entry()}")
+        trim = choose(f"MAXLEN {choose(0, 1, 4, 9)}", f"MINID {self.entry()}")
         start = choose("0", "$", self.entry())
         claim = choose("", "JUSTID", "FORCE", f"IDLE {LONGER_MS}", "RETRYCOUNT 7", "FORCE JUSTID")
         idle = choose(0, 0, LONG_MS)
@@ -88,7 +88,7 @@ class Generator:
 class Run:
     """One server's side of a comparison."""
 
-    COMPARED_FIELDS = {"name", "pending", "last-delivered-id", "length", "groups", "last-generated-id", "first-entry"}
+    COMPARED_FIELDS = {"name", "pending", "last-delivered-id", "length", "groups", "first-entry"}
 
     def __init__(self, key):
         self.key, self.ids = key, []

@@ -158,6 +158,24 @@ def test_reader_misses_nothing_of_a_recreated_stream(broker, gateways, clients):
             assert follow(clients[1], key, last) == added and added[0] in blocked.reply()
 
 
+def test_ids_continue_after_all_entries_are_trimmed(broker, clients):
+    explicit, ahead = broker.topic(), broker.topic()
+    clients[0].xadd(explicit, {"a": 1}, "5-5")
+    produce_at(broker, ahead, [now_ms() + HOUR_MS // 2])
+    [last] = ids_of(clients[0].xrange(ahead))
+    for topic in explicit, ahead:
+        assert clients[0].xtrim(topic, 0, approximate=False) == 1 and clients[1].xlen(topic) == 0
+
+    with pytest.raises(redis.ResponseError, match="equal or smaller"):
+        clients[1].xadd(explicit, {"a": 1}, "5-5")
+    assert [clients[1].xadd(explicit, {"a": 1}, "5-*")] == follow(clients[0], explicit) == ["5-6"]
+
+    broker.produce(ahead, ["a"])
+    added = clients[1].xadd(ahead, {"a": 1})
+    assert_growing([last, *follow(clients[1], ahead)])
+    assert follow(clients[0], ahead, last) == ids_of(clients[1].xrange(ahead)) == [f"{parse_id(last)[0]}-3", added]
+
+
 def test_only_one_writer_gets_each_explicit_id(clients):
     key = unique("events:")
 

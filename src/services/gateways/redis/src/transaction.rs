@@ -162,7 +162,7 @@ impl Transaction {
         Ok(Reply::Array(replies.collect()))
     }
 
-    async fn execute_on_stream(self, user: &Arc<User>, name: &StreamName) -> Result<Reply> {
+    async fn execute_on_stream(mut self, user: &Arc<User>, name: &StreamName) -> Result<Reply> {
         // Write first, so that the snapshot for the queries includes the new records.
         let written = add_all(user, name, self.writes).await?;
         let mut snapshot = match self.queries {
@@ -201,7 +201,12 @@ impl Transaction {
                         let start = stream.offsets.start.max(log_start);
                         stream.offsets = start..visible_end.min(stable_end).max(start);
                     }
-                    query.execute(name, stream.as_mut()).await.into()
+
+                    // The reply is held until the last command has run.
+                    let reply = Reply::from(query.execute(name, stream.as_mut()).await);
+                    self.bytes += reply.unreserved_bytes();
+                    let covered = self.memory.cover(&user.caller, self.bytes);
+                    covered.map(|()| reply).into()
                 }
             };
             replies.push(reply);

@@ -9,6 +9,7 @@ use super::log::GroupLog;
 use super::operation::Progress;
 use super::state::{Consumer, Group};
 use crate::error::{RedisError, Result};
+use crate::memory::PeakReservation;
 use crate::resp::Reply;
 use crate::stream::{Counter, Entries, EntryId, Snapshot, StreamName};
 
@@ -105,6 +106,12 @@ impl Groups<'_> {
         let groups = self.map(move |name, group| (text(name), group.progress, describe(group)));
         let groups = groups.await;
 
+        // The lists can be long, and are held while the lags are counted.
+        let lists = groups.iter().flat_map(|(_, _, fields)| &fields.after_lag);
+        let bytes: usize = lists.map(|(_, list)| list.unreserved_bytes()).sum();
+        let mut memory = PeakReservation::default();
+        memory.cover(&self.stream.user.caller, bytes + size_of_val(&groups[..]))?;
+
         let mut counter = Counter::new(self.stream).await?;
         let mut replies = Vec::with_capacity(groups.len());
         for (name, progress, described) in groups {
@@ -179,10 +186,10 @@ impl Groups<'_> {
 
     async fn describe_full_stream(&self, count: usize) -> Result<Reply> {
         let entries = self.first_entries(count).await?;
+        let mut fields = self.stream_fields(&entries).await?;
         let groups = self.describe_all(move |group| detail_group(group, count));
         let groups = groups.await?;
 
-        let mut fields = self.stream_fields(&entries).await?;
         fields.extend([
             ("entries", entries.into_reply(self.stream.user)),
             ("groups", groups),

@@ -6,6 +6,7 @@ use tailwater_security::Operation;
 use super::glob::{Glob, charge};
 use crate::error::Result;
 use crate::gateway::User;
+use crate::memory::PeakReservation;
 use crate::resp::Reply;
 
 /// A subcommand of `PUBSUB`.
@@ -25,7 +26,12 @@ impl Inquiry {
         match self {
             Self::Channels(pattern) => {
                 let glob = Glob::compile(pattern.as_deref().unwrap_or("*").as_bytes())?;
-                for channel in gateway.receivers.channels() {
+                let channels = gateway.receivers.channels();
+                let bytes = channels.iter().map(|name| size_of::<Reply>() + name.len());
+                let mut memory = PeakReservation::default();
+                memory.cover(&user.caller, bytes.sum())?;
+
+                for channel in channels {
                     charge(channel.len()).await;
                     if glob.matches(channel.as_bytes())
                         && user

@@ -41,8 +41,6 @@ pub(crate) enum Reply {
     /// A value that is encoded already, in the same way for both protocols. Its buffer holds a
     /// reservation of its own in the user's memory.
     Encoded(Bytes),
-    /// A value that is encoded already, and has no reservation.
-    Fragment(Bytes),
 }
 
 impl Reply {
@@ -50,6 +48,18 @@ impl Reply {
 
     pub(crate) fn bulk(bytes: impl Into<Bytes>) -> Self {
         Self::Bulk(bytes.into())
+    }
+
+    /// Returns the approximate memory for the reply that no reservation of its own covers.
+    pub(crate) fn unreserved_bytes(&self) -> usize {
+        let sum = |items: &[Self]| items.iter().map(Self::unreserved_bytes).sum();
+        let content_bytes = match self {
+            Self::Bulk(bytes) => bytes.len(),
+            Self::Array(items) | Self::Push(items) => sum(items),
+            Self::Map(pairs) | Self::Pairs(pairs) => sum(pairs.as_flattened()),
+            _ => 0,
+        };
+        size_of::<Self>() + content_bytes
     }
 
     /// Creates a map with these names.
@@ -134,7 +144,6 @@ impl Output {
                 }
                 self.put_bytes(bytes);
             }
-            Reply::Fragment(bytes) => self.put_bytes(bytes),
             Reply::Push(items) if is_resp3 => self.put_all('>', items.len(), items, protocol),
             Reply::Push(items) | Reply::Array(items) => {
                 self.put_all('*', items.len(), items, protocol)

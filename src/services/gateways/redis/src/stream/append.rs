@@ -280,6 +280,7 @@ impl ExplicitBatch {
                     id,
                     offset,
                     topic_id,
+                    is_placeholder: false,
                 };
                 let mut record = entry.record.clone();
                 record.timestamp = batch.end.time_ms.cast_signed();

@@ -15,6 +15,9 @@
 //! write came first, the record is *void*: it is no entry, and its writer tries again. A record
 //! with an explicit ID has a timestamp above the ID's first number, so any automatic ID after it is
 //! greater.
+//!
+//! When trimming removes the last entry, a *placeholder* record can take over its ID and its time.
+//! A placeholder is no entry either, but later IDs continue from it.
 
 use serde::{Deserialize, Serialize};
 use tailwater_client::{Header, Record, Undecodable};
@@ -22,8 +25,11 @@ use tailwater_client::{Header, Record, Undecodable};
 use super::EntryId;
 
 /// The name of the header of an explicit ID, which must be the last header. Its value is
-/// `ID,OFFSET,TOPIC_ID`.
+/// `ID,OFFSET,TOPIC_ID`, and in a placeholder ends with [`PLACEHOLDER_SUFFIX`].
 const ID_HEADER: &[u8] = b"redis.id";
+const PLACEHOLDER_SUFFIX: &str = ",last";
+/// The key of a placeholder, because a compacted topic requires one.
+const PLACEHOLDER_KEY: &str = "redis.last-id";
 
 /// A place between two entries, with all that is needed to compute the IDs after it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +59,21 @@ impl Checkpoint {
         self.after(entry.offset, entry.time_ms, entry.explicit_id)
     }
 
+    /// Returns the placeholder that stands for the previous entry, if it lands at this offset.
+    pub(super) fn to_placeholder(self, topic_id: u128) -> Record {
+        let claim = IdClaim {
+            id: self.last_id,
+            offset: self.offset,
+            topic_id,
+            is_placeholder: true,
+        };
+        Record {
+            timestamp: self.time_ms.cast_signed(),
+            headers: vec![claim.to_header()],
+            ..Record::new("").with_key(PLACEHOLDER_KEY)
+        }
+    }
+
     /// Returns whether the previous entry has an explicit ID.
     pub(super) fn follows_explicit_id(self) -> bool {
         self.last_id.ms < self.time_ms
@@ -80,11 +101,15 @@ pub(super) struct IdClaim {
     pub(super) id: EntryId,
     pub(super) offset: i64,
     pub(super) topic_id: u128,
+    pub(super) is_placeholder: bool,
 }
 
 impl IdClaim {
     pub(super) fn to_header(&self) -> Header {
-        let value = format!("{},{},{:x}", self.id, self.offset, self.topic_id);
+        let mut value = format!("{},{},{:x}", self.id, self.offset, self.topic_id);
+        if self.is_placeholder {
+            value.push_str(PLACEHOLDER_SUFFIX);
+        }
         Header {
             key: ID_HEADER.into(),
             value: Some(value.into()),
@@ -93,13 +118,14 @@ impl IdClaim {
 
     fn of(record: &Record) -> Option<Self> {
         let header = record.headers.last().filter(|last| last.key == ID_HEADER)?;
-        let mut parts = str::from_utf8(header.value.as_deref()?)
-            .ok()?
-            .splitn(3, ',');
+        let text = str::from_utf8(header.value.as_deref()?).ok()?;
+        let stripped = text.strip_suffix(PLACEHOLDER_SUFFIX);
+        let mut parts = stripped.unwrap_or(text).splitn(3, ',');
         Some(Self {
             id: EntryId::parse(parts.next()?.as_bytes()).ok()?,
             offset: parts.next()?.parse().ok()?,
             topic_id: u128::from_str_radix(parts.next()?, 16).ok()?,
+            is_placeholder: stripped.is_some(),
         })
     }
 }
@@ -109,12 +135,13 @@ pub(super) fn has_id_header(record: &Record) -> bool {
     IdClaim::of(record).is_some()
 }
 
-/// A record that is an entry.
+/// A record that is an entry or a placeholder.
 pub(crate) struct StoredEntry {
     pub(crate) offset: i64,
     /// The record's timestamp, or 0 if it has none.
     pub(super) time_ms: u64,
     explicit_id: Option<EntryId>,
+    pub(super) is_placeholder: bool,
     /// The record without the header of its explicit ID.
     pub(crate) record: Result<Record, Undecodable>,
 }
@@ -130,11 +157,15 @@ impl StoredEntry {
 
         // A copy in another topic keeps its ID if it has kept its offset, and is never void.
         let mut explicit_id = None;
+        let mut is_placeholder = false;
         if let Ok(record) = &mut record
             && let Some(claim) = IdClaim::of(record)
         {
-            if claim.offset == offset && claim.id.ms < time_ms {
+            let is_in_time =
+                claim.id.ms < time_ms || (claim.is_placeholder && claim.id.ms == time_ms);
+            if claim.offset == offset && is_in_time {
                 explicit_id = Some(claim.id);
+                is_placeholder = claim.is_placeholder;
             } else if claim.topic_id == topic_id {
                 return None;
             }
@@ -145,6 +176,7 @@ impl StoredEntry {
             offset,
             time_ms,
             explicit_id,
+            is_placeholder,
             record,
         })
     }

@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Range, RangeInclusive};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -229,10 +230,11 @@ impl Entries {
     }
 
     /// Returns a reply with the `selected` entries. One that has not been found has null fields.
-    pub(crate) fn into_selection(self, user: &User, selected: &[EntryLocation]) -> Reply {
+    pub(crate) fn into_selection(mut self, user: &User, selected: &[EntryLocation]) -> Reply {
         user.client.count_out(selected.len() as u64);
+        let memory = Arc::new(std::mem::take(&mut self.memory));
         let to_reply = |location: &EntryLocation| match self.get(location.offset) {
-            Some(bytes) => Reply::Fragment(bytes.clone()),
+            Some(bytes) => Reply::Encoded(with_permit(bytes.to_vec(), Arc::clone(&memory))),
             None => Reply::Array(vec![location.id.into(), Reply::NullArray]),
         };
         Reply::Array(selected.iter().map(to_reply).collect())
@@ -284,7 +286,9 @@ impl Entries {
     /// Returns the first entry alone, or null.
     pub(crate) fn into_single(mut self) -> Reply {
         let first = self.encoded.pop_front();
-        first.map_or(Reply::NullBulk, |entry| Reply::Fragment(entry.bytes))
+        first.map_or(Reply::NullBulk, |entry| {
+            Reply::Encoded(with_permit(entry.bytes.into(), self.memory))
+        })
     }
 
     pub(crate) fn into_reply(self, user: &User) -> Reply {

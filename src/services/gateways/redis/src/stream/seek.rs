@@ -114,7 +114,11 @@ impl Snapshot<'_> {
         }
 
         let mut checkpoint = Checkpoint::default();
-        if let Some(previous) = Box::pin(self.entry_before(offset)).await? {
+        let previous = match Box::pin(self.entry_before(offset)).await? {
+            Some(previous) => Some(previous),
+            None => Box::pin(self.placeholder_at(offset)).await?,
+        };
+        if let Some(previous) = previous {
             let known_ms = self.cached(|cached| cached.time_before(offset));
             let time_ms = previous.time_ms.max(known_ms);
             checkpoint.time_ms = Box::pin(self.raise_time(time_ms, previous.offset)).await?;
@@ -125,7 +129,18 @@ impl Snapshot<'_> {
         Ok(checkpoint)
     }
 
-    /// Returns the last entry below `end`. Reads ever wider windows, because offsets have gaps.
+    /// Returns the record at an offset if it is a placeholder, which only a trimmed log can have.
+    async fn placeholder_at(&self, offset: i64) -> Result<Option<StoredEntry>> {
+        let mut window = offset..(offset + 1).min(self.offsets.end);
+        let mut found = None;
+        while self.offsets.start > 0 && !window.is_empty() {
+            found = self.fetch_with_placeholders(&mut window).await?.pop();
+        }
+        Ok(found.filter(|record| record.is_placeholder))
+    }
+
+    /// Returns the last entry or placeholder below `end`. Reads ever wider windows, because offsets
+    /// have gaps.
     async fn entry_before(&self, mut end: i64) -> Result<Option<StoredEntry>> {
         let mut width: i64 = 2;
         while end > self.offsets.start {
@@ -135,7 +150,11 @@ impl Snapshot<'_> {
 
             let mut last = None;
             while !window.is_empty() {
-                last = self.fetch(&mut window).await?.pop().or(last);
+                last = self
+                    .fetch_with_placeholders(&mut window)
+                    .await?
+                    .pop()
+                    .or(last);
             }
             if last.is_some() {
                 return Ok(last);
@@ -166,7 +185,7 @@ impl Snapshot<'_> {
         // Read the remaining candidates, because the index also has records that are no entries.
         while next < end {
             let mut window = next..end;
-            for entry in self.fetch(&mut window).await? {
+            for entry in self.fetch_with_placeholders(&mut window).await? {
                 time_ms = time_ms.max(entry.time_ms);
             }
             next = window.start;

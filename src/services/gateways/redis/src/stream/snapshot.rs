@@ -92,6 +92,16 @@ impl<'a> Snapshot<'a> {
     /// Fetches some entries from the start of `offsets`, and advances the start past those entries
     /// and any gaps. The result can be empty even if records remain.
     pub(crate) async fn fetch(&self, offsets: &mut Range<i64>) -> Result<Vec<StoredEntry>> {
+        let mut entries = self.fetch_with_placeholders(offsets).await?;
+        entries.retain(|entry| !entry.is_placeholder);
+        Ok(entries)
+    }
+
+    /// Like [`Self::fetch`], but also returns the records that only hold an ID.
+    pub(super) async fn fetch_with_placeholders(
+        &self,
+        offsets: &mut Range<i64>,
+    ) -> Result<Vec<StoredEntry>> {
         if Instant::now() >= self.deadline {
             return Err(RedisError::ScanTimedOut);
         }

@@ -1,9 +1,12 @@
 //! `XTRIM`, and the options `MAXLEN` and `MINID` of `XADD`. Trimming moves the partition's log start
 //! offset with DeleteRecords. It may keep more entries than were asked for, but never fewer.
 
+use tailwater_client::OffsetQuery;
 use tailwater_security::Operation;
+use tailwater_service::now_ms;
 
 use super::{Added, Counter, EntryId, Snapshot, StreamName};
+use crate::batch::write_batch;
 use crate::error::Result;
 use crate::gateway::User;
 use crate::resp::Reply;
@@ -88,8 +91,8 @@ impl Trim {
     }
 }
 
-/// Moves a new log start offset back if the next entry has its time from an earlier record, because
-/// deleting that record would change the entry's ID.
+/// Returns a log start offset near `new_start` that changes no ID. It is lower if the next entry has
+/// its time from an earlier record.
 async fn preserve_ids(stream: &Snapshot<'_>, new_start: i64) -> Result<i64> {
     let time_ms = stream.checkpoint_at(new_start).await?.time_ms;
 
@@ -102,13 +105,35 @@ async fn preserve_ids(stream: &Snapshot<'_>, new_start: i64) -> Result<i64> {
         next = window.start;
         width = width.saturating_mul(8);
     }
-    if next_entry.is_none_or(|entry| entry.time_ms >= time_ms) {
+    let Some(next_entry) = next_entry else {
+        return preserve_last_id(stream).await;
+    };
+    if next_entry.time_ms >= time_ms {
         return Ok(new_start);
     }
 
     let source = stream.first_at(time_ms).await?;
     let is_near = (new_start - KEPT_OFFSETS_MAX..new_start).contains(&source);
     Ok(if is_near { source } else { new_start })
+}
+
+/// Prepares the removal of all entries, and returns the new log start offset. Writes a placeholder
+/// unless the clock, or a record beyond the snapshot, keeps later IDs from going back.
+async fn preserve_last_id(stream: &Snapshot<'_>) -> Result<i64> {
+    let end = stream.offsets.end;
+    let last = stream.checkpoint_at(end).await?;
+    let is_needed = last.follows_explicit_id() || last.time_ms > now_ms();
+    if is_needed && stream.look_up(OffsetQuery::HighWatermark).await? == end {
+        let records = vec![last.to_placeholder(stream.topic_id())];
+        write_batch(
+            stream.user,
+            &stream.topic.name,
+            Some(stream.partition),
+            records,
+        )
+        .await?;
+    }
+    Ok(end)
 }
 
 struct DueTrim {
