@@ -242,8 +242,9 @@ def test_trimming_counts_entries_and_not_offsets(broker, clients):
 
 
 def test_trim_that_fails_after_xadd_is_counted(broker, gateways, clients):
-    topic = broker.topic(configs={"cleanup.policy": "compact"})
-    assert clients[0].xadd(topic, {"key": "k", "value": "v"}, maxlen=0, approximate=False)
-    assert gateways[0].metric("trim_failures_total") == 1
-    with pytest.raises(redis.ResponseError, match="trimming"):
+    # The entry takes about 120 bytes, and the record that would keep its ID about 134.
+    topic = broker.topic(configs={"max.message.bytes": 127})
+    assert clients[0].xadd(topic, {"a": 1}, "5-5", maxlen=0, approximate=False) == "5-5"
+    assert gateways[0].metric("trim_failures_total") == 1 and clients[0].xlen(topic) == 1
+    with pytest.raises(redis.ResponseError, match="(?i)large"):
         clients[0].xtrim(topic, 0, approximate=False)

@@ -285,7 +285,7 @@ impl Session {
             ]),
             Command::Ping(None) => Reply::Status("PONG"),
             Command::Ping(Some(text)) | Command::Echo(text) => Reply::Bulk(text),
-            Command::Info => info(),
+            Command::Info => info(&self.gateway),
             Command::ClientId => Reply::Integer(self.identity.id),
             Command::GetName if self.identity.name.is_empty() => Reply::NullBulk,
             Command::GetName => Reply::bulk(self.identity.name.clone()),
@@ -380,10 +380,12 @@ impl Session {
 }
 
 /// Returns the fields of `INFO` that clients check before they use a connection.
-fn info() -> Reply {
+fn info(gateway: &Gateway) -> Reply {
     Reply::bulk(format!(
         "# Server\r\nredis_version:{REDIS_VERSION}\r\ntailwater_version:{}\r\nredis_mode:standalone\r\n\r\n\
+         # Clients\r\nblocked_clients:{}\r\n\r\n\
          # Persistence\r\nloading:0\r\n\r\n# Replication\r\nrole:master\r\n\r\n# Cluster\r\ncluster_enabled:0\r\n",
-        env!("CARGO_PKG_VERSION")
+        env!("CARGO_PKG_VERSION"),
+        gateway.metrics.blocked_clients.get()
     ))
 }
