@@ -47,6 +47,10 @@ pub enum AcknowledgeType {
     Reject,
     /// It is still being processed, and its lock starts again (KIP-1222).
     Renew,
+    /// Its processing has failed. It is delivered again after a backoff, or goes to the group's
+    /// dead-letter topic at the delivery limit. Only Tailwater accepts this type, and only with
+    /// [`ShareConsumer::waives_delivery_limit`].
+    Fail,
 }
 
 /// A record that a [`ShareConsumer`] holds until it acknowledges it or the lock expires.
@@ -125,8 +129,9 @@ pub struct ShareConsumer<R: Runtime> {
     /// The approximate memory for the records of one poll, 256 MiB by default. Further acquired
     /// records are released.
     pub poll_bytes_max: usize,
-    /// Whether to ask the leaders to keep redelivering this consumer's records beyond the delivery
-    /// limit, instead of archiving them. This does not apply if the group has a dead-letter topic.
+    /// Whether to ask the leaders to count only [`AcknowledgeType::Fail`] against the delivery
+    /// limit, and to ignore the limit unless the group has a dead-letter topic. A record's delivery
+    /// count is then 1 the first time, and afterwards 2 plus the number of its failures.
     /// With this option the consumer gets only committed records, whatever the group's isolation
     /// level. Apache Kafka ignores the option; see [`SharePollReport::is_limit_waived`].
     pub waives_delivery_limit: bool,

@@ -503,7 +503,7 @@ impl SharePartition {
     async fn run(self: Rc<Self>, broker: Rc<BrokerShard>) {
         let mut is_first_round = true;
         while !self.is_closed() {
-            // Release the locks that have expired.
+            // End the locks and the backoffs that have expired.
             let current_time = since_start(now());
             let next_expiry = self.window.borrow().next_deadline();
             if next_expiry.is_some_and(|expiry| expiry <= current_time) {
@@ -519,10 +519,12 @@ impl SharePartition {
             }
 
             // Store changes, stop, load the state or wait, in that order of priority. The first
-            // round never stops, so the state is loaded even if no session has attached.
+            // round never stops, so the state is loaded even if no session has attached. A backoff
+            // is not stored, so the task keeps running until the last one has ended.
             let is_dirty = self.window.borrow().version() > self.stored_version.get();
             let is_unused = !is_first_round
                 && self.holders.borrow().is_empty()
+                && next_expiry.is_none()
                 && !self.is_writing_dead_letters.get();
             is_first_round = false;
             let result = match self.state_epoch.get() {

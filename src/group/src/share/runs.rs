@@ -22,6 +22,8 @@ pub(super) enum State {
     Available,
     /// The record has been delivered, and its acknowledgement is pending.
     Held(Lock),
+    /// The record has failed, and becomes available at this time.
+    BackingOff { until: Duration },
     /// The record waits for the dead-letter topic.
     Archiving { is_rejected: bool },
     /// The record will not be delivered again.
@@ -42,8 +44,8 @@ pub(super) struct OffsetRun {
 pub(super) enum Awaited {
     Delivery,
     DeadLetterTopic,
-    /// An acknowledgement, until this deadline.
-    Acknowledgement(Duration),
+    /// The expiry of a lock, or the end of a backoff.
+    Deadline(Duration),
 }
 
 impl Awaited {
@@ -51,7 +53,8 @@ impl Awaited {
         match state {
             State::Available => Some(Self::Delivery),
             State::Archiving { .. } => Some(Self::DeadLetterTopic),
-            State::Held(lock) => Some(Self::Acknowledgement(lock.deadline)),
+            State::Held(lock) => Some(Self::Deadline(lock.deadline)),
+            State::BackingOff { until } => Some(Self::Deadline(until)),
             State::Finished => None,
         }
     }

@@ -15,6 +15,17 @@
 //! written to the dead-letter topic if the group has one. Here, once 10 and 11 are finished, the
 //! window starts at 12.
 //!
+//! A gateway's clients prefetch records that they may never look at, so a gateway's fetch *waives*
+//! the limit on deliveries, and gets a limit on *failures* instead. It reports a failure with an
+//! acknowledgement type of its own, after which the record *backs off*: it is unavailable for a
+//! while, so that the records behind it are delivered. The delivery count of such a fetch is 1 the
+//! first time, and afterwards 2 plus the number of failures:
+//!
+//! ```text
+//!   delivery count   1         2         2      3      4
+//!   outcome          release   release   fail   fail   accept
+//! ```
+//!
 //! Invariants: the runs cover `start..end` without gaps, and the first run is unfinished. A record
 //! has at most one holder, and never leaves the finished state.
 
@@ -39,6 +50,13 @@ const ARCHIVING_EXHAUSTED: i8 = 5;
 const RELEASE: i8 = 2;
 const REJECT: i8 = 3;
 const RENEW: i8 = 4;
+/// An extension of Tailwater, for fetches that waive the delivery limit.
+const FAIL: i8 = 5;
+
+/// The backoff after a record's second failure, which doubles with each further one. The first
+/// failure has no backoff, so a consumer that restarts gets its records in their order.
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_mins(1);
 
 /// The identity of a share session, unique in the process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,9 +77,9 @@ pub struct DeliveryRules {
 }
 
 impl DeliveryRules {
-    /// Returns whether the delivery limit applies to a fetch. A fetch may ask to waive the limit.
-    /// That is honoured only if the group has no dead-letter topic, because only then would the
-    /// limit discard records.
+    /// Returns whether a fetch's records can be archived at `deliveries_max`. If the fetch waives
+    /// the limit, its failures count instead of its deliveries, and only if there is a dead-letter
+    /// topic. Without one, the limit would discard records.
     pub fn has_limit(&self, waives_limit: bool) -> bool {
         !waives_limit || self.has_dead_letter_topic
     }
@@ -77,8 +95,8 @@ pub struct Acquisition {
     /// How far the fetch may exceed `records_left` to complete a batch. 0 makes the limit strict
     /// (KIP-1206).
     pub excess_records_max: i64,
-    /// Whether the fetch's records stay available beyond the delivery limit, however their locks
-    /// end.
+    /// Whether only reported failures count against the delivery limit, and not releases or expired
+    /// locks.
     pub waives_limit: bool,
     /// The size up to which the ranges of adjacent batches are merged.
     pub batch_size: i64,
@@ -126,7 +144,7 @@ impl OffsetRun {
     /// record is stored as available, without counting its current delivery.
     fn to_batch(self, first_offset: i64) -> StateBatch {
         let (delivery_state, delivery_count) = match self.state {
-            State::Available => (AVAILABLE, self.deliveries),
+            State::Available | State::BackingOff { .. } => (AVAILABLE, self.deliveries),
             State::Held(..) => (AVAILABLE, self.deliveries - 1),
             State::Archiving { is_rejected: true } => (ARCHIVING_REJECTED, self.deliveries),
             State::Archiving { .. } => (ARCHIVING_EXHAUSTED, self.deliveries),
@@ -151,10 +169,34 @@ impl OffsetRun {
 
     /// Makes the records available again, or archives them if they have reached the delivery limit.
     fn release(&mut self, rules: &DeliveryRules) {
-        let waives_limit = matches!(self.state, State::Held(lock) if lock.waives_limit);
-        self.state = State::Available;
-        if self.deliveries >= rules.deliveries_max && rules.has_limit(waives_limit) {
+        let State::Held(lock) = std::mem::replace(&mut self.state, State::Available) else {
+            return;
+        };
+        if lock.waives_limit {
+            // Take the delivery back, except for the first, which marks the records as delivered.
+            self.deliveries = (self.deliveries - 1).max(1);
+        } else if self.deliveries >= rules.deliveries_max {
             self.archive(false, rules);
+        }
+    }
+
+    /// Counts a failure of held records. Archives them at the limit, or else starts their backoff.
+    fn fail(&mut self, now: Duration, rules: &DeliveryRules) {
+        self.deliveries = self.deliveries.max(2);
+        let failures = self.deliveries - 1;
+
+        if failures >= rules.deliveries_max && rules.has_dead_letter_topic {
+            // The dead letter reports the failures as its delivery count.
+            self.deliveries = failures;
+            self.archive(false, rules);
+        } else if failures == 1 {
+            self.state = State::Available;
+        } else {
+            let factor = 2_u32.saturating_pow((failures - 2).unsigned_abs().into());
+            let backoff = BACKOFF_MIN.saturating_mul(factor).min(BACKOFF_MAX);
+            self.state = State::BackingOff {
+                until: now + backoff,
+            };
         }
     }
 
@@ -327,18 +369,19 @@ impl DeliveryWindow {
         (first < offsets.end).then_some(first)
     }
 
-    /// Returns when the next lock expires.
+    /// Returns when the next lock expires or the next backoff ends.
     pub fn next_deadline(&self) -> Option<Duration> {
-        match self.locked_until(Duration::MAX).next()?.1.state {
+        match self.due_by(Duration::MAX).next()?.1.state {
             State::Held(lock) => Some(lock.deadline),
+            State::BackingOff { until } => Some(until),
             _ => None,
         }
     }
 
-    /// Returns the locked runs whose deadline is at most `time`, the earliest first.
-    fn locked_until(&self, time: Duration) -> impl Iterator<Item = (i64, OffsetRun)> {
-        let earliest = Awaited::Acknowledgement(Duration::ZERO);
-        self.runs.awaiting(earliest, Awaited::Acknowledgement(time))
+    /// Returns the runs whose lock or backoff ends at `time` or before, the earliest first.
+    fn due_by(&self, time: Duration) -> impl Iterator<Item = (i64, OffsetRun)> {
+        let earliest = Awaited::Deadline(Duration::ZERO);
+        self.runs.awaiting(earliest, Awaited::Deadline(time))
     }
 
     /// Returns the records that wait for the dead-letter topic, in order.
@@ -415,10 +458,10 @@ impl DeliveryWindow {
             }
 
             // Records that have failed often are delivered in a fetch of their own.
-            let throttled_count = if rules.has_limit(fetch.waives_limit) {
-                run.throttled_count(count, rules)
-            } else {
+            let throttled_count = if fetch.waives_limit {
                 None
+            } else {
+                run.throttled_count(count, rules)
             };
             if throttled_count.is_some() && fetch.has_records {
                 return false;
@@ -465,7 +508,11 @@ impl DeliveryWindow {
     ) -> Result<(), GroupError> {
         check_acknowledgements(batches, may_renew)?;
         for batch in batches {
-            self.check_held(holder, batch.first_offset..batch.last_offset + 1)?;
+            let offsets = batch.first_offset..batch.last_offset + 1;
+            self.check_held(holder, offsets.clone())?;
+            if batch.acknowledge_types.contains(&FAIL) {
+                self.check_waived(&offsets)?;
+            }
         }
 
         // A batch has either one type for all its offsets, or one type for each. Apply consecutive
@@ -483,6 +530,7 @@ impl DeliveryWindow {
                     RELEASE => run.release(rules),
                     REJECT => run.archive(true, rules),
                     RENEW => run.renew(now + rules.lock_duration),
+                    FAIL => run.fail(now, rules),
                     _ => run.state = State::Finished,
                 });
                 // Locks are not stored, so a renewal needs no write.
@@ -510,18 +558,27 @@ impl DeliveryWindow {
         Ok(())
     }
 
+    /// Checks that the fetches which have locked `offsets` have waived the delivery limit.
+    fn check_waived(&self, offsets: &Range<i64>) -> Result<(), GroupError> {
+        let mut runs = self.runs.overlapping(offsets);
+        require(
+            runs.all(|(_, run)| matches!(run.state, State::Held(lock) if lock.waives_limit)),
+            "Only a fetch that waives the delivery limit can report a failure.",
+        )
+    }
+
     /// Releases the locks of the holders for which `has_ended` is true.
     pub fn release(&mut self, rules: &DeliveryRules, has_ended: impl Fn(HolderId) -> bool) {
         let ended = self
-            .locked_until(Duration::MAX)
+            .due_by(Duration::MAX)
             .filter(|(_, run)| matches!(run.state, State::Held(lock) if has_ended(lock.holder)));
         let ended = ended.map(|(first, run)| first..run.end).collect();
         self.release_ranges(ended, rules);
     }
 
-    /// Releases the locks whose deadline is at most `now`.
+    /// Ends the locks and the backoffs whose deadline is at most `now`.
     pub fn expire(&mut self, now: Duration, rules: &DeliveryRules) {
-        let expired = self.locked_until(now);
+        let expired = self.due_by(now);
         let expired = expired.map(|(first, run)| first..run.end).collect();
         self.release_ranges(expired, rules);
     }
@@ -600,7 +657,7 @@ fn check_acknowledgements(
     batches: &[AcknowledgementBatch],
     may_renew: bool,
 ) -> Result<(), GroupError> {
-    let is_valid_type = |kind: &i8| (0..RENEW).contains(kind) || (*kind == RENEW && may_renew);
+    let is_valid_type = |kind: &i8| (0..=FAIL).contains(kind) && (*kind != RENEW || may_renew);
     let mut next = 0;
     for batch in batches {
         require(

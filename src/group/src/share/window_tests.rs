@@ -13,15 +13,15 @@ const RULES: DeliveryRules = DeliveryRules {
     has_dead_letter_topic: true,
 };
 const LOG_END: i64 = 64;
+const RELEASE: i8 = 2;
+const FAIL: i8 = 5;
 
-/// Returns a fetch that asks to waive the delivery limit, which the dead-letter topic of [`RULES`]
-/// overrides.
 fn acquisition(holder: u64, records: i64, is_strict: bool) -> Acquisition {
     Acquisition {
         holder: HolderId(holder),
         records_left: records,
         excess_records_max: if is_strict { 0 } else { LOG_END },
-        waives_limit: true,
+        waives_limit: false,
         batch_size: 10,
         has_records: false,
         acquired: Vec::new(),
@@ -73,28 +73,91 @@ fn record_that_crashes_its_consumers_is_the_only_dead_letter() {
     assert_eq!(window.start(), LOG_END);
 }
 
+/// Acquires one record as a gateway does, and returns its offset and delivery count.
+fn fetch_waiving(window: &mut DeliveryWindow, rules: &DeliveryRules) -> (i64, i16) {
+    let mut fetch = Acquisition {
+        waives_limit: true,
+        ..acquisition(0, 1, true)
+    };
+    window.acquire(0..LOG_END, &mut fetch, Duration::ZERO, rules);
+    let range = &fetch.acquired[0];
+    (range.first_offset, range.delivery_count)
+}
+
 #[test]
-fn waived_delivery_limit_neither_archives_nor_throttles() {
+fn waiving_fetch_counts_neither_releases_nor_lost_locks() {
+    let mut window = DeliveryWindow::default();
+    assert_eq!(fetch_waiving(&mut window, &RULES), (0, 1));
+    for round in 0..30 {
+        match round % 3 {
+            0 => assert!(acknowledge(&mut window, 0, 0, RELEASE)),
+            1 => window.release(&RULES, |_| true),
+            _ => window.expire(RULES.lock_duration, &RULES),
+        }
+        window = DeliveryWindow::restore(&window.to_state(), LOG_END);
+        assert_eq!(fetch_waiving(&mut window, &RULES), (0, 2));
+    }
+}
+
+#[test]
+fn failed_record_backs_off_behind_the_others_and_becomes_a_dead_letter() {
+    let mut window = DeliveryWindow::default();
+    assert_eq!(fetch_waiving(&mut window, &RULES), (0, 1));
+    assert!(acknowledge(&mut window, 0, 0, FAIL));
+
+    for (next_offset, count, backoff_s) in [(1, 3, 1), (2, 4, 2), (3, 5, 4)] {
+        assert_eq!(fetch_waiving(&mut window, &RULES), (0, count));
+        assert!(acknowledge(&mut window, 0, 0, FAIL));
+
+        // The backoff outlasts the session that reported the failure.
+        window.release(&RULES, |_| true);
+        assert_eq!(fetch_waiving(&mut window, &RULES), (next_offset, 1));
+        assert!(acknowledge(&mut window, 0, next_offset, 1));
+
+        let backoff = Duration::from_secs(backoff_s);
+        assert_eq!(window.next_deadline(), Some(backoff));
+        window.expire(backoff, &RULES);
+        window = DeliveryWindow::restore(&window.to_state(), LOG_END);
+    }
+
+    assert_eq!(fetch_waiving(&mut window, &RULES), (0, 6));
+    assert!(acknowledge(&mut window, 0, 0, FAIL));
+    let letters = window.dead_letters();
+    assert_eq!(
+        Vec::from_iter(letters.map(|letter| (letter.offset, letter.deliveries))),
+        [(0, 5)]
+    );
+}
+
+#[test]
+fn failures_discard_nothing_without_a_dead_letter_topic() {
     let rules = DeliveryRules {
         has_dead_letter_topic: false,
         ..RULES
     };
+    let failure = [AcknowledgementBatch {
+        first_offset: 0,
+        last_offset: 0,
+        acknowledge_types: vec![FAIL],
+    }];
     let mut window = DeliveryWindow::default();
-    // More deliveries than their counter can hold.
+
+    // More failures than their counter can hold.
     for _ in 0..33_000 {
-        window.acquire(0..8, &mut acquisition(0, 8, true), Duration::ZERO, &rules);
-        assert_eq!(window.held(), 8);
-        assert!(acknowledge(&mut window, 0, 3, 4));
-        window.release(&rules, |_| true);
+        assert_eq!(fetch_waiving(&mut window, &rules).0, 0);
+        window
+            .acknowledge(HolderId(0), &failure, false, Duration::ZERO, &rules)
+            .unwrap();
         assert!(window.to_state().is_valid());
+        window.expire(Duration::from_mins(1), &rules);
     }
-    let mut ordinary = Acquisition {
-        waives_limit: false,
-        ..acquisition(1, 8, true)
-    };
-    window.acquire(0..8, &mut ordinary, Duration::ZERO, &rules);
-    window.release(&rules, |_| true);
-    assert_eq!(window.start(), 1);
+}
+
+#[test]
+fn ordinary_fetch_cannot_report_a_failure() {
+    let mut window = DeliveryWindow::default();
+    assert_eq!(fetch(&mut window, 0, 1, true), [0]);
+    assert!(!acknowledge(&mut window, 0, 0, FAIL));
 }
 
 #[test]
