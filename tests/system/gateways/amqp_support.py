@@ -6,8 +6,20 @@ import struct
 import urllib.parse
 
 import pytest
-from proton import Data, Delivery, Described, Message, ProtonException, symbol, uint, ulong
-from proton.reactor import Filter
+from proton import (
+    UNDESCRIBED,
+    Array,
+    Data,
+    Delivery,
+    Described,
+    Message,
+    ProtonException,
+    Terminus,
+    symbol,
+    uint,
+    ulong,
+)
+from proton.reactor import Filter, ReceiverOption
 from proton.utils import BlockingConnection, LinkDetached
 
 from system.harness.deployment import unique
@@ -45,6 +57,14 @@ def detached(condition):
     assert caught.value.condition == f"amqp:{condition}", caught.value
 
 
+class TemporaryQueue(ReceiverOption):
+    """What RabbitMQ requires of a dynamic source."""
+
+    def apply(self, receiver):
+        receiver.source.expiry_policy = Terminus.EXPIRE_WITH_LINK
+        receiver.source.capabilities.put_object(Array(UNDESCRIBED, Data.SYMBOL, symbol("temporary-queue")))
+
+
 class Client(BlockingConnection):
     def __init__(self, url, **options):
         super().__init__(url, timeout=TIMEOUT_S, **options)
@@ -66,6 +86,16 @@ class Client(BlockingConnection):
     def receiver(self, address, *options, credit=0):
         """Without `credit`, each `receive` asks for one message."""
         return self.create_receiver(address, credit, name=unique("receiver"), options=list(options))
+
+    def temporary_queue(self):
+        """Returns the receiver that has created a temporary queue, and the queue's address."""
+        receiver = self.create_receiver(None, 0, dynamic=True, name=unique("temporary"), options=TemporaryQueue())
+        return receiver, receiver.link.remote_source.address
+
+    def fail(self, receiver):
+        """Settles the oldest received message as `modified` with `delivery-failed`."""
+        receiver.fetcher.unsettled[0].local.failed = True
+        receiver.settle(Delivery.MODIFIED)
 
     def try_send(self, address, *messages):
         """Pipelines messages or bodies, and returns the error condition of each, or None."""

@@ -161,7 +161,7 @@ def test_rejected_message_becomes_a_dead_letter(broker, client):
 def test_refused_links_leave_the_session_usable(broker, client):
     topic = broker.topic()
     for condition, *arguments in [
-        ("not-found", "/topics/missing"),
+        ("not-found", "/topics/missing", start_at("first")),
         ("not-found", f"/topics/{topic}/partitions/1"),
         ("invalid-field", "/queues/a b"),
         ("invalid-field", topic, start_at("soon")),
@@ -169,12 +169,10 @@ def test_refused_links_leave_the_session_usable(broker, client):
         ("not-implemented", "/management"),
         ("not-implemented", topic, Selector("a = 1")),
         ("not-implemented", topic, Copy()),
-        ("not-implemented", f"/topics/{topic}", DurableSubscription()),
+        ("not-implemented", f"/topics/{topic}/partitions/0", DurableSubscription()),
     ]:
         with detached(condition):
             client.receiver(*arguments)
-    with detached("not-implemented"):
-        client.create_receiver(None, dynamic=True)
     client.send(topic, 1)
 
 
@@ -231,7 +229,7 @@ def test_bad_frame_closes_only_its_connection(client, raw, case):
 def test_transactions_are_refused(raw):
     raw.begin().send(ATTACH, "coordinator", 0, False, None, None, None, described(0x30))
     assert raw.expect(ATTACH)[6] is None
-    assert raw.expect(DETACH)[2].value[1] == "transactions are not supported"
+    assert raw.expect(DETACH)[2].value[1].startswith("transactions are not supported; ")
 
 
 def test_resumed_deliveries_are_refused(raw):

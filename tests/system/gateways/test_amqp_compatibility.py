@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import time
 import uuid
 
 import pytest
@@ -13,6 +14,7 @@ from system.gateways.amqp_support import AmqpGateway, Client, start_at
 from system.harness.cluster import Standalone
 from system.harness.installation import CACHE
 from system.harness.rabbitmq import RabbitMq
+from system.harness.waiting import wait_until
 
 
 @pytest.fixture(scope="module", params=["tailwater", pytest.param("rabbitmq", marks=pytest.mark.slow)])
@@ -121,6 +123,30 @@ def test_message_that_is_undeliverable_here_does_not_return(server, client):
     receiver.settle(Delivery.MODIFIED)
     receiver.close()
     assert client.bodies(queue) == ["next"]
+
+
+def test_failures_are_counted(server, client):
+    client.send(queue := server.queue(), "poison")
+    receiver = client.receiver(queue)
+    for failures in range(3):
+        message = receiver.receive()
+        assert (message.delivery_count, message.first_acquirer) == (failures, failures == 0)
+        client.fail(receiver)
+
+
+def test_message_is_not_delivered_after_its_ttl(server, client):
+    client.send(queue := server.queue(), Message("expired", ttl=0.001), Message("alive", ttl=3600), "forever")
+    sent = time.time()
+    wait_until("the ttl has passed", lambda: time.time() > sent + 0.01)
+    assert [(it.body, it.ttl) for it in client.drain(client.receiver(queue))] == [("alive", 3600), ("forever", 0)]
+
+
+def test_request_and_reply_through_a_temporary_queue(server, client):
+    replies, address = client.temporary_queue()
+    client.send(queue := server.queue(), Message("request", reply_to=address))
+    with Client(server.url) as responder:
+        responder.send(responder.receiver(queue).receive().reply_to, "reply")
+    assert replies.receive().body == "reply"
 
 
 def test_receivers_get_only_their_credit(server, client):

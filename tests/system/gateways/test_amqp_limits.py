@@ -53,14 +53,10 @@ def test_messages_at_the_limits(broker, client):
         client.send(topic, bytes(8 << 20))
 
 
-def test_priority_expiry_and_delivery_annotations_have_no_effect(gateway, client):
-    client.send(
-        queue := gateway.queue(),
-        Message(1, priority=1, ttl=0.001, expiry_time=1.0, instructions={"x-hop": 1}),
-        Message(2, priority=9),
-    )
+def test_priority_and_delivery_annotations_have_no_effect(gateway, client):
+    client.send(queue := gateway.queue(), Message(1, priority=1, instructions={"x-hop": 1}), Message(2, priority=9))
     first, second = client.drain(client.receiver(queue))
-    assert (first.ttl, first.expiry_time, first.instructions, second.priority) == (0.001, 1.0, None, 9)
+    assert (first.body, first.instructions, second.priority) == (1, None, 9)
 
 
 @pytest.mark.slow

@@ -5,6 +5,7 @@ import json
 
 import pytest
 from proton import ConnectionException, Message, SSLDomain, symbol
+from proton.reactor import DurableSubscription
 from proton.utils import LinkDetached
 
 from system.gateways.amqp_support import SASL_HEADER, AmqpGateway, Client, RawClient, body_of, detached
@@ -100,6 +101,45 @@ def test_denials_name_the_missing_permission(services, connect):
     ]:
         with pytest.raises(LinkDetached, match=missing):
             client.receiver(address)
+
+
+def test_temporary_queue_is_private_to_its_owner(services, connect):
+    broker = services.broker
+    owner = connect(broker.user("requester", "topic:amqp.temporary.requester=create,read"))
+    responder = connect(broker.user("responder", "topic:amqp.temporary.*=write"))
+    stranger = connect(broker.user("stranger", "topic:amqp.temporary.stranger=create,read,write"))
+    replies, address = owner.temporary_queue()
+    responder.send(address, "secret")
+
+    for condition, attach, target in [
+        ("unauthorized-access", stranger.sender, address),
+        ("resource-locked", stranger.receiver, address),
+        ("unauthorized-access", responder.receiver, "/topics/amqp.temporary.requester"),
+    ]:
+        with detached(condition):
+            attach(target)
+    with pytest.raises(LinkDetached, match="amqp.temporary.responder requires the Read permission"):
+        responder.temporary_queue()
+
+    # A user cannot reach the queue through its own topic either.
+    own, own_address = stranger.temporary_queue()
+    stranger.send(address.replace("requester", "stranger"), "forged")
+    stranger.send(own_address, "routed")
+    assert own.receive().body == "routed"
+    assert [it.body for it in owner.drain(replies)] == ["secret"]
+
+
+def test_durable_subscription_needs_permissions_on_its_group(services, connect):
+    client = connect(services.broker.user("subscriber", "topic:news=create,read"))
+    with pytest.raises(LinkDetached, match=f"group amqp.{client.conn.container}:orders"):
+        client.create_receiver("/topics/news", name="orders", options=DurableSubscription())
+
+    group = f"group:amqp.{client.conn.container}:*"
+    services.broker.cli.run("acls", "allow", "subscriber", "read", group, *services.broker.admin_flags)
+    receiver = client.create_receiver("/topics/news", name="invoices", options=DurableSubscription())
+    with contextlib.suppress(LinkDetached):
+        receiver.close()
+    assert "Delete permission" in receiver.link.remote_condition.description
 
 
 def test_sasl_cannot_be_avoided(deploy):

@@ -4,12 +4,12 @@ import contextlib
 import re
 
 import pytest
-from proton import ConnectionException, Delivery
+from proton import ConnectionException, Delivery, Message
 
-from system.gateways.amqp_support import AmqpGateway, Client, body_of, detached
+from system.gateways.amqp_support import TRANSFER, AmqpGateway, Client, RawClient, body_of, detached, start_at
 from system.gateways.api_clients import metric
-from system.gateways.mqtt_client import PUBLISH
-from system.gateways.mqtt_gateway import PERSISTENT, Gateway, payloads_before
+from system.gateways.mqtt_client import PUBACK, PUBLISH
+from system.gateways.mqtt_gateway import PERSISTENT, UNSPECIFIED, Gateway, payloads_before
 from system.gateways.test_mqtt_gaps import compact_once
 from system.gateways.test_reading import write_batch, write_undecodable
 from system.harness.batches import record
@@ -53,14 +53,14 @@ def add_dead_letter_topic(broker, topic):
 
 
 @pytest.mark.parametrize("end", ["release", "disconnect", pytest.param("kill", marks=pytest.mark.slow)])
-def test_queue_has_no_delivery_limit(amqp, end):
+def test_releases_and_prefetches_are_not_counted(amqp, end):
     with Client(amqp.url) as client:
         client.send(queue := amqp.queue(), *range(3))
     for deliveries in range(LIMIT + 2):
         with Client(amqp.url) as other:
             receiver = other.receiver(queue)
-            assert [(it.body, it.delivery_count) for it in other.drain(receiver, 3)] == [
-                (it, deliveries) for it in range(3)
+            assert [(it.body, it.delivery_count, it.first_acquirer) for it in other.drain(receiver, 3)] == [
+                (it, 0, deliveries == 0) for it in range(3)
             ]
             if end == "release":
                 receiver.settle(Delivery.RELEASED)
@@ -177,11 +177,95 @@ def test_gateway_warns_if_the_broker_does_not_stop_at_gaps(broker, amqp, client)
     )
 
 
-def test_delivery_limit_applies_with_a_dead_letter_topic(broker, client):
+def test_prefetched_message_is_no_dead_letter(broker, client):
+    add_dead_letter_topic(broker, topic := broker.topic())
+    client.send(topic, "prefetched")
+    assert [client.bodies(topic) for _ in range(LIMIT + 2)] == [["prefetched"]] * (LIMIT + 2)
+
+
+@pytest.mark.brokers("standalone", "kafka")
+@pytest.mark.parametrize("outcome", ["failed", "modified", "released"])
+def test_message_that_always_returns_does_not_starve_the_others(client, amqp, outcome):
+    client.send(queue := amqp.queue(), "poison", *range(5))
+    receiver, others, attempts = client.receiver(queue), [], 0
+    while len(others) < 5:
+        if (body := receiver.receive().body) != "poison":
+            others.append(body)
+            receiver.accept()
+            continue
+
+        attempts += 1
+        assert attempts < 20
+        if outcome == "failed":
+            client.fail(receiver)
+        else:
+            receiver.release(delivered=outcome == "modified")
+    assert others == [*range(5)]
+
+
+@pytest.mark.slow
+@pytest.mark.brokers("standalone", "cluster")
+def test_failures_add_up_across_gateways_until_the_dead_letter(broker, amqp, client):
     dead_letters = add_dead_letter_topic(broker, topic := broker.topic())
     client.send(topic, "poison")
-    assert [client.bodies(topic) for _ in range(LIMIT)] == [["poison"]] * LIMIT
-    assert client.receiver(dead_letters).receive().body == "poison"
+    gateways = [amqp, AmqpGateway(broker).start()]
+    for failures in range(LIMIT):
+        with Client(gateways[failures % 2].url) as worker:
+            receiver = worker.receiver(topic)
+            assert receiver.receive().delivery_count == failures
+            worker.fail(receiver)
+
+    letter = client.receiver(dead_letters).receive()
+    assert (letter.body, letter.properties["__dlq.errors.delivery.count"]) == ("poison", str(LIMIT))
+    assert client.bodies(topic) == []
+
+
+def test_crashes_count_only_against_the_oldest_unsettled_message(broker, amqp, client):
+    add_dead_letter_topic(broker, topic := broker.topic())
+    client.send(topic, "poison", "prefetched")
+    with contextlib.closing(RawClient(amqp.url).begin()) as raw:
+        raw.attach_receiver(topic, credit=2)
+        for _ in range(2):
+            raw.expect(TRANSFER)
+
+    receiver = client.receiver(topic)
+    messages = [receiver.receive() for _ in range(2)]
+    assert {it.body: it.delivery_count for it in messages} == {"poison": 1, "prefetched": 0}
+
+
+def test_shared_subscription_dead_letters_what_crashes_or_is_refused_by_its_members(broker, mqtt, client):
+    shared = f"$share/{(name := unique('jobs'))}/{name}"
+    mqtt.subscriber(shared, **PERSISTENT).disconnect()
+    group, dead_letters = re.search(rf"\S*{name}\S*", broker.cli.text("groups", "list"))[0], broker.dead_letter_topic()
+    configs = [f"errors.deadletterqueue.topic.name={dead_letters}", "errors.deadletterqueue.copy.record.enable=true"]
+    broker.cli.run("configs", "set", "--group", group, *configs)
+    broker.produce("messages", [(name, "poison"), (name, "refused"), (name, "good")])
+
+    crashes, others = 0, set()
+    while crashes < LIMIT:
+        member = mqtt.subscriber(shared, receive_maximum=1)
+        while (message := member.expect(PUBLISH)).payload != b"poison":
+            others.add(message.payload)
+            member.ack(PUBACK, message.id, UNSPECIFIED if message.payload == b"refused" else 0)
+        member.ping()
+        member.close()
+        crashes += 1
+    assert others == {b"refused", b"good"}
+
+    receiver = client.receiver(dead_letters)
+    assert [body_of(receiver.receive()) for _ in range(2)] == [b"refused", b"poison"]
+
+
+def test_expired_messages_become_readable_dead_letters(broker, amqp, client):
+    dead_letters = add_dead_letter_topic(broker, topic := broker.topic())
+    client.send(topic, *(Message(number, expiry_time=1.0) for number in range(1000)), "alive")
+    before = metric(amqp, "amqp", "expired_messages_total")
+    assert client.receiver(topic).receive().body == "alive"
+    assert metric(amqp, "amqp", "expired_messages_total") - before == 1000
+    assert client.bodies(topic, start_at("first")) == ["alive"]
+
+    letter = client.receiver(dead_letters).receive()
+    assert (letter.body, letter.expiry_time) == (0, 0)
 
 
 @pytest.mark.brokers("standalone", "kafka")

@@ -35,6 +35,7 @@ REQUIREMENTS, SERVICES = TESTS / "system/requirements.txt", TESTS / "system/serv
 NEWEST_POSTGRES = CACHE / "postgresql-18"
 GRPCURL = CACHE / "grpcurl-1.9.3"
 RABBITMQ = CACHE / "rabbitmq-4.2"
+JMS, JMS_SOURCES = CACHE / "jms", TESTS / "system/gateways/jms"
 SARAMA_VERSION, TOXIPROXY_VERSION = "v1.62.0", "v2.12.0"
 SARAMA = CACHE / f"sarama-{SARAMA_VERSION}-toxiproxy-{TOXIPROXY_VERSION}"
 SPARKPLUG, SPARKPLUG_SOURCE = CACHE / "sparkplug", TESTS / "system/gateways/sparkplug"
@@ -122,6 +123,14 @@ def rabbitmq(directory):
     """Only slow tests need it, so `RabbitMq` installs it at its first start. Without micromamba, it must be in the PATH."""
     if shutil.which("micromamba"):
         run("micromamba", "create", "-qy", "-p", directory / "env", "-c", "conda-forge", "rabbitmq-server=4.2")
+
+
+def jms(directory):
+    """Downloads Qpid JMS and Spring, and compiles the programs that use them. Their tests call this themselves."""
+    jars = directory / "jars"
+    shutil.rmtree(jars, ignore_errors=True)
+    run("mvn", "-q", "-B", "-f", JMS_SOURCES / "pom.xml", "dependency:copy-dependencies", f"-DoutputDirectory={jars}")
+    run("javac", "-cp", f"{jars}/*", "-d", directory / "classes", *JMS_SOURCES.glob("*.java"))
 
 
 def sarama_module():

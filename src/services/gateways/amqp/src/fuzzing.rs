@@ -9,7 +9,7 @@ use crate::codec::frame::{Frame, FrameType};
 use crate::codec::performative::Performative;
 use crate::handshake::plain_credentials;
 use crate::message::{Converted, Origin, from_record, to_record};
-use crate::terminus::{address_of, parse_source, parse_target};
+use crate::terminus::{LinkName, address_of, parse_source, parse_target};
 
 const MESSAGE: &[u8] = b"\0\x53\x72\xc1\x0a\x02\xa3\x01x\xe0\x04\x02\x54\x01\x02\0\x53\x73\xc0\x08\x04\x53\x07\x40\x40\xa1\x01k\
     \0\x53\x74\xc1\x06\x02\xa1\x01n\x54\xff\0\x53\x77\xc0\x03\x02\x41\x45";
@@ -57,7 +57,11 @@ pub fn check_decoders(input: &[u8]) {
 fn check_body(mut body: &[u8]) {
     match Performative::read(&mut body) {
         Ok(Performative::Attach(attach)) => {
-            _ = parse_source(attach.source);
+            let name = LinkName {
+                container_id: attach.name,
+                link: attach.name,
+            };
+            _ = parse_source(attach.source, name);
             _ = parse_target(attach.target);
             _ = address_of(attach.source);
         }
@@ -102,8 +106,11 @@ mod tests {
     fn seeds_are_valid() {
         let record = to_record(MESSAGE).expect("a valid message").record;
         assert_eq!(round_trip(&record), record);
-        let attach = Performative::read(&mut { ATTACH });
-        assert!(matches!(attach, Ok(Performative::Attach(it)) if parse_source(it.source).is_ok()));
+
+        let Ok(Performative::Attach(attach)) = Performative::read(&mut { ATTACH }) else {
+            panic!("the seed is not an attach");
+        };
+        assert!(parse_source(attach.source, LinkName::default()).is_ok());
     }
 
     #[test]

@@ -19,6 +19,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use crate::error::{Failure, Result};
+use crate::temporary::Nodes;
+use crate::terminus::Address;
 use crate::worker::{LinkId, WorkerEvent};
 
 const LINKS_MAX: usize = 16_384;
@@ -39,7 +41,11 @@ pub(crate) struct Gateway {
     pub(crate) queue_receivers: Quota,
     /// The quota of senders that are resending records, which also needs separate connections.
     pub(crate) resends: Quota,
+    /// The temporary queues and topics. Each has a link, so the quota of links limits them.
+    pub(crate) nodes: Nodes,
+    pub(crate) temporary_nodes: Gauge,
     pub(crate) open_links: Gauge,
+    pub(crate) expired_messages: Counter,
     pub(crate) rejected_messages: Counter,
     pub(crate) failed_settlements: Counter,
     pub(crate) queues: QueueMetrics,
@@ -70,7 +76,13 @@ impl Gateway {
             links: Quota::new(LINKS_MAX),
             queue_receivers: Quota::new(OWN_CLIENTS_MAX),
             resends: Quota::new(OWN_CLIENTS_MAX),
+            nodes: Nodes::new(),
+            temporary_nodes: gauge("temporary_nodes", "Temporary queues and topics"),
             open_links: gauge("links", "Attached links"),
+            expired_messages: counter(
+                "expired_messages",
+                "Messages that a receiver did not get because they had expired",
+            ),
             rejected_messages: counter(
                 "rejected_messages",
                 "Received messages that were not accepted",
@@ -91,6 +103,8 @@ pub(crate) struct Peer {
     pub(crate) gateway: Arc<Gateway>,
     pub(crate) caller: Caller,
     pub(crate) principal: String,
+    /// The client's container ID, which JMS calls the client ID.
+    pub(crate) container_id: String,
     pub(crate) client: ConnectedClient,
     /// The channel from the workers to the connection. Every event responds to something that the
     /// connection sent to a worker, which bounds the number of events.
@@ -101,6 +115,11 @@ impl Peer {
     /// Reserves memory for the client's user. See [`reserve`].
     pub(crate) fn reserve(&self, bytes: usize) -> Result<MemoryReservation> {
         reserve(&self.principal, bytes)
+    }
+
+    /// Returns an unused address for a temporary queue or topic of the client's user.
+    pub(crate) fn new_node_address(&self) -> Address {
+        self.gateway.nodes.new_address(self.caller.owner())
     }
 }
 

@@ -40,6 +40,9 @@ const SASL_HEADER: &[u8] = b"AMQP\x03\x01\x00\x00";
 const VERSION: &[u8] = &[1, 0, 0];
 const SASL_INIT: Descriptor = Descriptor::new(0x41, "amqp:sasl-init:list");
 const SASL_RESPONSE: Descriptor = Descriptor::new(0x43, "amqp:sasl-response:list");
+/// The extensions that the gateway offers: senders without an address, and JMS's shared
+/// subscriptions.
+const CAPABILITIES: [&str; 2] = ["ANONYMOUS-RELAY", "SHARED-SUBS"];
 /// The shortest time between two warnings about protocol versions.
 const LOG_INTERVAL: Duration = Duration::from_mins(1);
 
@@ -178,7 +181,7 @@ impl Transport {
             idle_time_out: Some((idle_timeout / 2).as_millis() as u32),
             outgoing_locales: None,
             incoming_locales: None,
-            offered_capabilities: Some(Array::from(vec![Symbol::new("ANONYMOUS-RELAY")])),
+            offered_capabilities: Some(Array::from(CAPABILITIES.map(Symbol::new).to_vec())),
             desired_capabilities: None,
             properties: None,
         };

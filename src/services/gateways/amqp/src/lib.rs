@@ -5,7 +5,7 @@
 //! `codec` and passes them to the state machines in `protocol`. Each *link*, AMQP's one-way route
 //! for messages, has a `worker` task, which makes Kafka requests with the client's credentials.
 //! `terminus` maps a link's source or target to a topic, and `message` converts between messages
-//! and records.
+//! and records. `temporary` has the queues that exist only while their creator is attached.
 
 mod codec;
 mod error;
@@ -16,6 +16,7 @@ mod keys;
 mod message;
 mod protocol;
 mod server;
+mod temporary;
 mod terminus;
 mod worker;
 

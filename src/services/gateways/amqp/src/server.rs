@@ -119,6 +119,7 @@ async fn run(
             .register_client(caller.name(), caller.address(), open.container_id);
     let peer = Arc::new(Peer {
         principal: caller.principal(),
+        container_id: open.container_id.to_owned(),
         gateway,
         caller,
         client,
@@ -169,18 +170,23 @@ async fn run(
         // Charge the buffers and the sessions to the user. The output's capacity shrinks as it is
         // written, while its allocation does not, so the peak is what counts.
         output_bytes_peak = output.bytes.capacity().max(output_bytes_peak);
-        let bytes = FRAME_BYTES_MAX + output_bytes_peak + connection.bytes();
+        let bytes =
+            FRAME_BYTES_MAX + output_bytes_peak + peer.container_id.len() + connection.bytes();
         resize(&peer.principal, &mut memory, bytes)?;
 
         let is_reading = connection.wants_input() && output.bytes.len() < OUTPUT_BYTES_MAX;
         tokio::select! {
             moved = poll_fn(|context| poll_socket(transport, is_reading, context)) => {
-                moved.map_err(|error| Failure::new(ConnectionError::ConnectionForced, error.to_string()))?;
+                if let Err(error) = moved {
+                    connection.handle_loss();
+                    return Err(Failure::new(ConnectionError::ConnectionForced, error.to_string()));
+                }
             }
             Some(event) = events.recv() => connection.handle_event(event, &mut transport.output),
             failure = &mut forced_close => return Err(failure),
             _ = ticks.tick() => {
                 if is_reading && last_frame.elapsed() > idle_timeout {
+                    connection.handle_loss();
                     return Err(Failure::limit("idle time (--amqp-idle-timeout)"));
                 }
                 if transport.output.bytes.is_empty() {

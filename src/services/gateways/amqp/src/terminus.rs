@@ -3,24 +3,44 @@
 //! A terminus is the source or the target in an attach frame. [`parse_target`] finds the topic to
 //! which a sender writes. [`parse_source`] finds a receiver's topic and decides how it is read: as
 //! a *queue*, through a share group that gives each message to one receiver, or as a *stream*, from
-//! an offset and without consuming anything.
+//! an offset and without consuming anything. Either kind of link can instead ask for a *dynamic
+//! node*, which is a temporary queue or topic.
+
+mod group;
 
 use std::sync::Arc;
 
-use fe2o3_amqp_types::messaging::{FilterSet, Outcome, Released, Source};
+use fe2o3_amqp_types::definitions::AmqpError;
+use fe2o3_amqp_types::messaging::{
+    FilterSet, Outcome, Released, Source, TerminusDurability, TerminusExpiryPolicy,
+};
 use serde_amqp::described::Described;
 use serde_amqp::primitives::Symbol;
 use tailwater_client::OffsetQuery;
 use tailwater_feed::Position;
 use tailwater_service::{is_legal_topic_name, now_ms};
 
+pub(crate) use self::group::{Group, GroupKind, LinkName};
 use crate::codec::value::{ARRAY, DescribedValue, Descriptor, TIMESTAMP, Value};
 use crate::error::{Failure, Result};
+use crate::temporary::NodeKind;
 
 const OFFSET_FILTER: &str = "rabbitmq:stream-offset-spec";
 /// The prefix of a queue's share group, which keeps it apart from consumer groups.
 const GROUP_PREFIX: &str = "amqp.";
 const GROUP_BYTES_MAX: usize = 255;
+const NODE_ID_BYTES_MAX: usize = 64;
+
+const NO_TRANSACTIONS: &str = "transactions are not supported; use a JMS session with \
+    AUTO_ACKNOWLEDGE or CLIENT_ACKNOWLEDGE. In Spring Boot, set \
+    spring.jms.listener.session.transacted=false and \
+    spring.jms.listener.session.acknowledge-mode=client, and leave \
+    spring.jms.template.session.transacted off. In Spring, set sessionTransacted to false";
+const NO_SELECTORS: &str = "message selectors are not supported; remove the consumer's \
+    messageSelector (in Spring, the selector of @JmsListener, or receiveSelected), and use a \
+    queue or topic for each kind of message, or a temporary queue for replies";
+const NO_NO_LOCAL: &str = "noLocal is not supported; create the consumer with noLocal=false (in \
+    Spring, set pubSubNoLocal to false)";
 
 const SOURCE: Descriptor = Descriptor::new(0x28, "amqp:source:list");
 const TARGETS: &[(Descriptor, TargetKind)] = &[
@@ -37,16 +57,34 @@ enum TargetKind {
     TransactionCoordinator,
 }
 
-/// A topic, one of its partitions, or a queue on it.
+/// A topic, one of its partitions, a queue on it, or a temporary queue or topic in it.
 #[derive(Debug, Clone)]
 pub(crate) struct Address {
     pub(crate) topic: Arc<str>,
     pub(crate) partition: Option<i32>,
     /// The share group, if the address is a queue.
     pub(crate) group: Option<Arc<str>>,
+    /// The ID, if the address is a temporary queue or topic.
+    pub(crate) node: Option<Arc<str>>,
 }
 
 impl Address {
+    /// Returns the address of a temporary queue or topic, whose messages are in partition 0.
+    pub(crate) fn of_node(topic: Arc<str>, id: &str) -> Self {
+        Self {
+            topic,
+            partition: Some(0),
+            group: None,
+            node: Some(id.into()),
+        }
+    }
+
+    /// Returns the text of the address, if it is a temporary queue or topic.
+    pub(crate) fn node_text(&self) -> Option<String> {
+        let id = self.node.as_ref()?;
+        Some(format!("/topics/{}/temporary/{id}", self.topic))
+    }
+
     /// Parses one of the address forms in `docs/amqp.md`. A bare name is a queue.
     pub(crate) fn parse(text: &str) -> Result<Self> {
         let invalid = || {
@@ -70,6 +108,11 @@ impl Address {
             ["topics", topic, "groups", group] if (1..=GROUP_BYTES_MAX).contains(&group.len()) => {
                 (topic, None, Some(group.into()))
             }
+            ["topics", topic, "temporary", id]
+                if is_legal_topic_name(topic) && (1..=NODE_ID_BYTES_MAX).contains(&id.len()) =>
+            {
+                return Ok(Self::of_node(topic.into(), id));
+            }
             ["exchanges" | "exchange", ..] => return Err(Failure::unsupported("exchanges")),
             _ => return Err(invalid()),
         };
@@ -85,6 +128,7 @@ impl Address {
             topic: topic.into(),
             partition,
             group,
+            node: None,
         })
     }
 }
@@ -143,26 +187,48 @@ fn interval_ms(text: &str) -> Option<u64> {
     None
 }
 
-/// The way in which a receiver reads its topic.
+/// The way in which a receiver reads.
 pub(crate) enum Reading {
-    /// As a member of this share group.
-    Queue(Arc<str>),
-    Stream(StreamStart),
+    /// As a member of a share group.
+    Queue(Address, Group),
+    Stream(Address, StreamStart),
+    /// From the temporary queue or topic with this ID.
+    Node(Arc<str>),
+    /// From a temporary queue or topic that the link creates.
+    NewNode(NodeKind),
+    /// Not at all: the link has no source, and can only delete this durable subscription.
+    Unsubscribe(Group),
 }
 
 /// The source that a receiver has asked for.
 pub(crate) struct ParsedSource {
-    pub(crate) address: Address,
     pub(crate) reading: Reading,
     /// The source for the gateway's attach frame.
     pub(crate) response: Source,
 }
 
 /// Parses a receiver's source, and rejects the features that the gateway lacks.
-pub(crate) fn parse_source(source: Value<'_>) -> Result<ParsedSource> {
-    let source = source
-        .non_null()
-        .ok_or_else(|| Failure::invalid("the link has no source"))?;
+pub(crate) fn parse_source(source: Value<'_>, name: LinkName<'_>) -> Result<ParsedSource> {
+    let mut response = Source {
+        default_outcome: Some(Outcome::Released(Released {})),
+        ..Source::default()
+    };
+    let reading = match source.non_null() {
+        Some(source) => parse_reading(source, name, &mut response)?,
+        None => Reading::Unsubscribe(Group::to_unsubscribe(name)?),
+    };
+
+    if let Reading::Queue(_, group) | Reading::Unsubscribe(group) = &reading
+        && group.kind == GroupKind::Durable
+    {
+        response.durable = TerminusDurability::UnsettledState;
+        response.expiry_policy = TerminusExpiryPolicy::Never;
+    }
+    Ok(ParsedSource { reading, response })
+}
+
+/// Decides how a source is read, and repeats the fields that take effect in `response`.
+fn parse_reading(source: Value<'_>, name: LinkName<'_>, response: &mut Source) -> Result<Reading> {
     let [
         text,
         durable,
@@ -176,45 +242,70 @@ pub(crate) fn parse_source(source: Value<'_>) -> Result<ParsedSource> {
         _,
         capabilities,
     ] = source.described_as(SOURCE)?.fields()?;
+    let (start, filter) = parse_filters(filters)?.unzip();
+    let is_browser = mode.data == b"copy";
+    let is_durable = durable.optional_integer::<u32>()? > Some(0);
+    let is_shared = has_capability(capabilities, b"shared")?;
+    let unsupported_on_node = || {
+        Failure::unsupported("offsets, browsers and subscriptions on temporary queues and topics")
+    };
+
     if dynamic.flag()? {
-        return Err(Failure::unsupported("dynamic nodes"));
+        if start.is_some() {
+            return Err(unsupported_on_node());
+        }
+        response.dynamic = true;
+        return Ok(Reading::NewNode(node_kind(capabilities)?));
     }
 
     let text = text.optional_text()?.unwrap_or_default();
     let address = Address::parse(text)?;
-    let (start, filter) = parse_filters(filters)?.unzip();
+    response.address = Some(text.to_owned());
+    response.filter = filter;
+    if let Some(id) = address.node {
+        if start.is_some() || is_browser || is_shared {
+            return Err(unsupported_on_node());
+        }
+        return Ok(Reading::Node(id));
+    }
+
+    // An offset filter turns any address into a stream.
+    if let Some(start) = start {
+        return Ok(Reading::Stream(address, start));
+    }
+
     // JMS clients send a bare name, and say in a capability whether it is a queue or a topic.
     let is_topic = !text.contains('/') && has_capability(capabilities, b"topic")?;
-
-    // An offset filter turns any address into a stream. A topic without a filter is a stream that
-    // starts with the next message.
-    let reading = if let Some(start) = start {
-        Reading::Stream(start)
-    } else if !is_topic && let Some(group) = &address.group {
-        if mode.data == b"copy" {
+    if !is_topic && let Some(id) = address.group.clone() {
+        if is_browser {
             return Err(Failure::unsupported("queue browsers"));
         }
-        Reading::Queue(Arc::clone(group))
-    } else {
-        let is_durable = durable.optional_integer::<u32>()? > Some(0);
-        if is_durable || has_capability(capabilities, b"shared")? {
-            return Err(Failure::unsupported(
-                "durable and shared subscriptions other than /topics/TOPIC/groups/GROUP",
-            ));
-        }
-        Reading::Stream(StreamStart::Query(OffsetQuery::HighWatermark))
-    };
+        let kind = GroupKind::Queue;
+        return Ok(Reading::Queue(address, Group { id, kind }));
+    }
 
-    let response = Source {
-        address: Some(text.to_owned()),
-        filter,
-        default_outcome: Some(Outcome::Released(Released {})),
-        ..Source::default()
+    // Without a subscription, a topic is a stream that starts with the next message.
+    if !is_durable && !is_shared {
+        let start = StreamStart::Query(OffsetQuery::HighWatermark);
+        return Ok(Reading::Stream(address, start));
+    }
+    if address.partition.is_some() {
+        return Err(Failure::unsupported("subscriptions to a single partition"));
+    }
+    let group = if is_shared {
+        Group::of_shared_subscription(name, is_durable)?
+    } else {
+        Group::of_subscription(name, GroupKind::Durable)?
     };
-    Ok(ParsedSource {
-        address,
-        reading,
-        response,
+    Ok(Reading::Queue(address, group))
+}
+
+/// Returns the kind of dynamic node that a terminus with these `capabilities` asks for.
+fn node_kind(capabilities: Value<'_>) -> Result<NodeKind> {
+    Ok(if has_capability(capabilities, b"temporary-topic")? {
+        NodeKind::Topic
+    } else {
+        NodeKind::Queue
     })
 }
 
@@ -227,6 +318,15 @@ fn has_capability(capabilities: Value<'_>, name: &[u8]) -> Result<bool> {
             .any(|capability| capability.data == name),
         _ => capabilities.data == name,
     })
+}
+
+/// Returns the error for a filter with this key, which names the setting of a JMS client.
+fn unsupported_filter(name: &[u8]) -> Failure {
+    match name {
+        b"jms-selector" | b"selector" => Failure::new(AmqpError::NotImplemented, NO_SELECTORS),
+        b"no-local" => Failure::new(AmqpError::NotImplemented, NO_NO_LOCAL),
+        _ => Failure::unsupported(&format!("filters other than one {OFFSET_FILTER}")),
+    }
 }
 
 /// Returns the start that the offset filter asks for, and the filter set for the response.
@@ -247,9 +347,7 @@ fn parse_filters(filters: Value<'_>) -> Result<Option<(StreamStart, FilterSet)>>
             content: value,
         } = filter.described().unwrap_or(undescribed);
         if found.is_some() || ![name.data, descriptor.data].contains(&OFFSET_FILTER.as_bytes()) {
-            return Err(Failure::unsupported(&format!(
-                "filters other than one {OFFSET_FILTER}"
-            )));
+            return Err(unsupported_filter(name.data));
         }
 
         let invalid = || {
@@ -277,24 +375,32 @@ fn parse_filters(filters: Value<'_>) -> Result<Option<(StreamStart, FilterSet)>>
     Ok(found)
 }
 
-/// Returns the address of a sender's target, or `None` if each message names its own address.
-pub(crate) fn parse_target(target: Value<'_>) -> Result<Option<Address>> {
+/// The target that a sender has asked for.
+pub(crate) enum ParsedTarget {
+    /// An address, or `None` if each message names its own.
+    Existing(Option<Address>),
+    /// A temporary queue or topic that the link creates.
+    Dynamic(NodeKind),
+}
+
+/// Parses a sender's target, and rejects the features that the gateway lacks.
+pub(crate) fn parse_target(target: Value<'_>) -> Result<ParsedTarget> {
     let Some(target) = target.non_null() else {
-        return Ok(None);
+        return Ok(ParsedTarget::Existing(None));
     };
     let (kind, list) = target.one_of(TARGETS)?;
     if kind == TargetKind::TransactionCoordinator {
-        return Err(Failure::unsupported("transactions"));
+        return Err(Failure::new(AmqpError::NotImplemented, NO_TRANSACTIONS));
     }
 
-    let [text, _, _, _, dynamic] = list.fields()?;
+    let [text, _, _, _, dynamic, _, capabilities] = list.fields()?;
     if dynamic.flag()? {
-        return Err(Failure::unsupported("dynamic nodes"));
+        return Ok(ParsedTarget::Dynamic(node_kind(capabilities)?));
     }
-    text.optional_text()?
-        .filter(|text| !text.is_empty())
-        .map(Address::parse)
-        .transpose()
+    let text = text.optional_text()?.filter(|text| !text.is_empty());
+    Ok(ParsedTarget::Existing(
+        text.map(Address::parse).transpose()?,
+    ))
 }
 
 /// Returns the address of a source or target, which the response repeats.

@@ -31,6 +31,7 @@ mod feeds;
 mod position;
 mod queue;
 mod queue_gaps;
+mod queue_releases;
 mod raw;
 mod render;
 mod ring;

@@ -1,11 +1,12 @@
 //! The share consumer behind AMQP queues and MQTT shared subscriptions, whose clients prefetch
 //! messages and may never look at them.
 //!
-//! Each acquisition counts as a delivery, so such clients could use up a record's deliveries
+//! Kafka counts each acquisition as a delivery, so such clients could use up a record's deliveries
 //! unread. A [`QueueMember`] therefore asks the broker to waive the delivery limit, which is an
-//! extension of Tailwater. The limit still applies in two cases: with a dead-letter topic, which
-//! keeps the records, and on Apache Kafka, where the member logs each last delivery. Asking for the
-//! waiver also makes Tailwater deliver only committed records.
+//! extension of Tailwater. The broker then counts only the failures that the gateway reports with
+//! [`QueueMember::settle`], delays a failed record, and at the limit moves it to the dead-letter
+//! topic if there is one. It also delivers only committed records. On Apache Kafka the limit still
+//! applies to all deliveries, and the member logs each last delivery.
 //!
 //! A *gap* is a range of records that were deleted before the group had received them. The member
 //! stops at a gap until the gateway has confirmed a *notice* of it to a client.
@@ -14,11 +15,15 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
-use tailwater_client::{Client, ConfigResource, Error, ShareConsumer, ShareRecord, Tokio, Topic};
+use tailwater_client::{
+    AcknowledgeType, Client, ConfigResource, Error, Record, ShareConsumer, ShareRecord, Tokio,
+    Topic,
+};
 use tailwater_service::{Caller, ServiceContext};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::queue_gaps::ConfirmedGaps;
+use crate::queue_releases::Releases;
 use crate::{GapDetector, decode_queue};
 
 /// The lowest valid `share.delivery.count.limit`, which is assumed if the real limit cannot be
@@ -133,7 +138,8 @@ impl SlowStart {
 
 /// A member of a share group that reads all partitions of one topic.
 pub struct QueueMember {
-    /// The consumer, for acknowledgements. Fetch with [`Self::poll`].
+    /// The consumer, for renewals and commits. Fetch with [`Self::poll`], and give outcomes with
+    /// [`Self::settle`].
     pub consumer: ShareConsumer<Tokio>,
     /// The check for deleted records, which the gateway must run. A partition waits until its
     /// notice is confirmed.
@@ -144,6 +150,7 @@ pub struct QueueMember {
     topic: Arc<str>,
     metrics: QueueMetrics,
     slow_start: SlowStart,
+    releases: Releases<ShareRecord>,
 }
 
 impl QueueMember {
@@ -181,6 +188,7 @@ impl QueueMember {
             topic: Arc::clone(&topic.name),
             metrics: metrics.clone(),
             slow_start: SlowStart::default(),
+            releases: Releases::default(),
         }
     }
 
@@ -221,24 +229,98 @@ impl QueueMember {
         self.log_last_deliveries();
 
         let records = result.as_deref().unwrap_or_default();
+        self.release_deferred(records_max > 0 && records.is_empty());
+
         if records.is_empty() {
             self.consumer.release_buffers();
         } else {
-            let is_waived = self.consumer.report().is_limit_waived == Some(true);
-            let is_at_risk = !is_waived && records.iter().all(|record| record.delivery_count > 1);
+            let is_at_risk =
+                !self.counts_failures() && records.iter().all(|record| record.delivery_count > 1);
             self.slow_start
                 .handle_records(records.len(), is_at_risk, Instant::now);
         }
         result
     }
 
+    /// Adds the outcome of a record to the next commit, unless its lock is lost.
+    ///
+    /// `Fail` says that the client has tried the record, and `Release` that it has not. A record
+    /// that this member releases repeatedly is released by a later poll, so that the records behind
+    /// it are delivered. On Apache Kafka, a failure is such a release.
+    pub fn settle(&mut self, record: &ShareRecord, outcome: AcknowledgeType) {
+        if self.consumer.is_lock_lost(record) {
+            return;
+        }
+
+        let outcome = match outcome {
+            AcknowledgeType::Fail if !self.counts_failures() => AcknowledgeType::Release,
+            other => other,
+        };
+        let partition = record.partition;
+        let offset = record.record.offset;
+        if outcome != AcknowledgeType::Release {
+            self.releases.forget(partition, offset);
+        } else if self.releases.must_defer(partition, offset) {
+            // Keep the record without its contents.
+            let mut deferred = record.clone();
+            deferred.record = Record {
+                offset,
+                ..Record::default()
+            };
+            self.releases.defer(deferred, Instant::now());
+            return;
+        }
+        self.consumer.acknowledge(record, outcome);
+    }
+
+    /// Commits the outcomes, releases all other records, and leaves the group.
+    ///
+    /// # Errors
+    /// Like [`ShareConsumer::close`]. The broker releases the records in any case.
+    pub async fn close(mut self) -> Result<(), Error> {
+        for record in self.releases.take_all() {
+            self.release(&record);
+        }
+        self.consumer.close().await
+    }
+
+    /// Returns how often the processing of a record has failed before this delivery. On Apache
+    /// Kafka, every earlier delivery counts.
+    #[must_use]
+    pub fn failures(&self, record: &ShareRecord) -> u32 {
+        let first_count = if self.counts_failures() { 2 } else { 1 };
+        u32::try_from(record.delivery_count.saturating_sub(first_count)).unwrap_or(0)
+    }
+
+    /// Returns whether the broker counts failures instead of deliveries. Only Tailwater responds to
+    /// the request for a waiver.
+    fn counts_failures(&self) -> bool {
+        self.consumer.report().is_limit_waived.is_some()
+    }
+
+    /// Releases the deferred records that have waited long enough. `is_idle` says that a poll has
+    /// just found no other record.
+    fn release_deferred(&mut self, is_idle: bool) {
+        let lock_duration = self.consumer.lock_duration();
+        while let Some(record) = self
+            .releases
+            .pop_due(is_idle, lock_duration, Instant::now())
+        {
+            self.release(&record);
+        }
+    }
+
+    fn release(&mut self, record: &ShareRecord) {
+        if !self.consumer.is_lock_lost(record) {
+            self.consumer.acknowledge(record, AcknowledgeType::Release);
+        }
+    }
+
     /// Returns the delivery count at which the broker may skip an unacknowledged record of the last
     /// poll, if there is one.
     #[must_use]
     pub fn delivery_limit(&self) -> Option<i16> {
-        // Only Tailwater responds to the request for a waiver. It has either waived the limit, or
-        // keeps the records in a dead-letter topic.
-        if self.consumer.report().is_limit_waived.is_some() {
+        if self.counts_failures() {
             return None;
         }
         Some(

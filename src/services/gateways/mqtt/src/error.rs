@@ -70,6 +70,14 @@ pub(crate) enum MqttError {
 }
 
 impl MqttError {
+    /// Returns whether the client has vanished without a DISCONNECT, as after a crash.
+    pub(crate) fn is_client_gone(&self) -> bool {
+        matches!(
+            self,
+            Self::ConnectionLost | Self::KeepAlive | Self::TakenOver
+        )
+    }
+
     pub(crate) fn unavailable(reason: impl ToString) -> Self {
         Self::Unavailable(reason.to_string().into())
     }

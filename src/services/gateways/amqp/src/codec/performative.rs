@@ -251,9 +251,11 @@ fn outcome(state: Value<'_>) -> Result<Option<AcknowledgeType>> {
     let list = state
         .described_as(MODIFIED)
         .map_err(|_| Failure::unsupported("transactional and unknown delivery states"))?;
-    let [_, undeliverable_here] = list.fields()?;
+    let [delivery_failed, undeliverable_here] = list.fields()?;
     Ok(Some(if undeliverable_here.flag()? {
         AcknowledgeType::Reject
+    } else if delivery_failed.flag()? {
+        AcknowledgeType::Fail
     } else {
         AcknowledgeType::Release
     }))

@@ -11,11 +11,12 @@ use std::collections::BTreeMap;
 
 use tailwater_client::Record;
 
+use super::expiry::can_expire;
 use super::property::put_typed;
 use super::{
-    ANNOTATIONS, BODY_TYPE, ENQUEUED_TIME, FOOTER, Field, HEADERS, KEY, LAST_DELIVERY, OFFSET,
-    PARTITION, POSITION, PRIORITY, PROPERTIES, PROPERTY_PREFIX, SUBJECT, Section, TTL, TYPE_PREFIX,
-    check_annotations, put_client_annotations,
+    ANNOTATIONS, BODY_TYPE, ENQUEUED_TIME, EXPIRY_TIME, FOOTER, Field, HEADERS, KEY, LAST_DELIVERY,
+    OFFSET, PARTITION, POSITION, PRIORITY, PROPERTIES, PROPERTY_PREFIX, SUBJECT, Section, TTL,
+    TYPE_PREFIX, check_annotations, put_client_annotations,
 };
 use crate::codec::value::{
     BINARY, DESCRIBED, FALSE, INT, LIST, LONG, MAP, NULL, SMALL_ULONG, STRING, SYMBOL, TIMESTAMP,
@@ -26,8 +27,11 @@ use crate::codec::value::{
 #[derive(Default)]
 pub(crate) struct Origin<'a> {
     pub(crate) partition: i32,
-    /// How often a queue has delivered the record before.
-    pub(crate) earlier_deliveries: u32,
+    /// Whether a queue delivers the record for the first time. A stream can have any number of
+    /// readers, so none of them is known to be the first.
+    pub(crate) is_first_acquirer: bool,
+    /// How often the message has failed, which is its `delivery-count`.
+    pub(crate) failures: u32,
     /// Whether the broker may skip the record unless it is accepted now.
     pub(crate) is_last_delivery: bool,
     /// The position in a stream after the record.
@@ -160,19 +164,27 @@ pub(crate) fn from_record(record: &Record, origin: &Origin<'_>) -> Vec<u8> {
         key => (None, key),
     };
 
+    // Send a dead letter's times of expiry as application properties, so that clients ignore them.
+    let can_expire = can_expire(record);
+
     let value = record.value.as_deref();
     let mut message = Vec::with_capacity(256 + value.map_or(0, <[u8]>::len));
     let out = &mut message;
     put_compound(begin(out, Section::Header), LIST, |out| {
-        // Only the first delivery from a queue is a first acquisition. A stream, which has a
-        // position, can have any number of readers.
-        let is_first_acquirer = origin.position.is_none() && origin.earlier_deliveries == 0;
         // The five fields are durable, priority, ttl, first-acquirer and delivery-count.
         out.push(TRUE);
         headers.put_field(out, PRIORITY);
-        headers.put_field(out, TTL);
-        out.push(if is_first_acquirer { TRUE } else { FALSE });
-        put_fixed(out, UINT, &origin.earlier_deliveries.to_be_bytes());
+        if can_expire {
+            headers.put_field(out, TTL);
+        } else {
+            out.push(NULL);
+        }
+        out.push(if origin.is_first_acquirer {
+            TRUE
+        } else {
+            FALSE
+        });
+        put_fixed(out, UINT, &origin.failures.to_be_bytes());
         5
     });
 
@@ -186,6 +198,7 @@ pub(crate) fn from_record(record: &Record, origin: &Origin<'_>) -> Vec<u8> {
         for field in PROPERTIES {
             match subject {
                 Some(subject) if field.name == SUBJECT => put_variable(out, STRING, subject),
+                _ if !can_expire && field.name == EXPIRY_TIME.name => out.push(NULL),
                 _ => headers.put_field(out, field),
             }
         }

@@ -7,10 +7,12 @@
 //!
 //! The header names and type names here are a stored format: a new encoding needs a new name.
 
+mod expiry;
 mod from_record;
 mod property;
 mod to_record;
 
+pub(crate) use expiry::{header, is_expired};
 pub(crate) use from_record::{Origin, from_record};
 pub(crate) use to_record::{Converted, to_record};
 
@@ -108,6 +110,7 @@ const fn field(name: &'static str, types: &'static [&'static str]) -> Field {
 const ID_TYPES: &[&str] = &["string", "ulong", "uuid", "binary"];
 const PRIORITY: Field = field("amqp.priority", &["ubyte"]);
 const TTL: Field = field("amqp.ttl", &["uint"]);
+const EXPIRY_TIME: Field = field("amqp.absolute-expiry-time", &["timestamp"]);
 /// The fields of the properties section, in order.
 const PROPERTIES: [Field; 13] = [
     field("amqp.message-id", ID_TYPES),
@@ -118,7 +121,7 @@ const PROPERTIES: [Field; 13] = [
     field("correlation-id", ID_TYPES),
     field("content-type", &["symbol"]),
     field("amqp.content-encoding", &["symbol"]),
-    field("amqp.absolute-expiry-time", &["timestamp"]),
+    EXPIRY_TIME,
     field("amqp.creation-time", &["timestamp"]),
     field("amqp.group-id", &["string"]),
     field("amqp.group-sequence", &["uint"]),

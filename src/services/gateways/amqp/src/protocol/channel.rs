@@ -101,6 +101,18 @@ impl Channel {
         );
     }
 
+    /// Returns, by handle, the sequence number of each link's oldest delivery without an outcome.
+    pub(super) fn oldest_unsettled(&self) -> BTreeMap<u32, u64> {
+        let mut oldest = BTreeMap::new();
+        for delivery in self.unsettled.values() {
+            if let Some(sequence) = delivery.sequence {
+                let lowest = oldest.entry(delivery.handle).or_insert(sequence);
+                *lowest = sequence.min(*lowest);
+            }
+        }
+        oldest
+    }
+
     /// Handles the client's disposition. Calls `store` with the link's handle and the settlement
     /// for each queue delivery that now has an outcome.
     ///

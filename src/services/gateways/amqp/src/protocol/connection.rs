@@ -120,6 +120,13 @@ impl Connection {
         Ok(())
     }
 
+    /// Handles a client that has vanished without closing the connection.
+    pub(crate) fn handle_loss(&mut self) {
+        for session in self.sessions.values_mut() {
+            session.handle_loss();
+        }
+    }
+
     pub(crate) fn handle_event(&mut self, (link, event): (LinkId, WorkerEvent), out: &mut Output) {
         let session = self
             .sessions

@@ -18,7 +18,7 @@
 
 use fe2o3_amqp_types::definitions::{ReceiverSettleMode, Role, SenderSettleMode};
 use fe2o3_amqp_types::messaging::{
-    Accepted, DeliveryState, Rejected, Released, Source, Target, TargetArchetype,
+    Accepted, DeliveryState, Modified, Rejected, Released, Source, Target, TargetArchetype,
 };
 use fe2o3_amqp_types::performatives as response;
 use futures_util::FutureExt;
@@ -32,8 +32,8 @@ use super::outgoing::OutgoingLink;
 use crate::codec::frame::Output;
 use crate::codec::performative::{Attach, Transfer};
 use crate::error::{Failure, Result};
-use crate::terminus::{Reading, address_of, parse_source, parse_target};
-use crate::worker::{Worker, WorkerEvent, WriteResult, publish, queue, stream};
+use crate::terminus::{LinkName, ParsedTarget, Reading, address_of, parse_source, parse_target};
+use crate::worker::{Worker, WorkerEvent, WriteResult, group, publish, queue, stream, temporary};
 
 /// The approximate memory of a link with its worker, without names and messages.
 const LINK_BYTES: usize = 16 << 10;
@@ -102,35 +102,78 @@ fn response_to(attach: &Attach<'_>, handle: u32) -> response::Attach {
     }
 }
 
-/// Starts a link's worker, and completes the response.
-fn start(
+/// Starts the worker of a link on which the client sends, and completes the response.
+fn start_incoming(
     worker: &Worker,
     attach: &Attach<'_>,
     response: &mut response::Attach,
 ) -> Result<LinkState> {
-    if !attach.is_receiver {
-        let address = parse_target(attach.target)?;
-        let (sender, receiver) = mpsc::unbounded_channel();
-        worker.spawn(publish::run(worker.clone(), address.clone(), receiver).boxed())?;
-        let link = IncomingLink::new(address, sender, attach.initial_delivery_count);
-        return Ok(LinkState::Incoming(link));
-    }
+    let (sender, receiver) = mpsc::unbounded_channel();
+    let address = match parse_target(attach.target)? {
+        ParsedTarget::Existing(address) => {
+            worker.spawn(publish::run(worker.clone(), address.clone(), receiver).boxed())?;
+            address
+        }
+        ParsedTarget::Dynamic(kind) => {
+            let address = worker.peer.new_node_address();
+            let target = Target {
+                address: address.node_text(),
+                dynamic: true,
+                ..Target::default()
+            };
+            response.target = Some(Box::new(TargetArchetype::Target(target)));
 
-    let source = parse_source(attach.source)?;
-    response.source = Some(Box::new(source.response));
+            // The creator usually sends nothing, so its permission is checked at its first message.
+            let work = publish::run(worker.clone(), None, receiver).boxed();
+            worker.spawn(temporary::own(worker.clone(), address.clone(), kind, work).boxed())?;
+            Some(address)
+        }
+    };
+
+    let link = IncomingLink::new(address, sender, attach.initial_delivery_count);
+    Ok(LinkState::Incoming(link))
+}
+
+/// Starts the worker of a link on which the client receives, and completes the response.
+fn start_outgoing(
+    worker: &Worker,
+    attach: &Attach<'_>,
+    response: &mut response::Attach,
+) -> Result<LinkState> {
+    let name = LinkName {
+        container_id: &worker.peer.container_id,
+        link: attach.name,
+    };
+    let mut source = parse_source(attach.source, name)?;
     let is_presettled = matches!(response.snd_settle_mode, SenderSettleMode::Settled);
     let mut link = OutgoingLink::new(is_presettled, attach.message_bytes_max);
 
     let demand = link.watch_demand();
     let work = match source.reading {
-        Reading::Queue(group) => {
+        Reading::Queue(address, group) => {
             let settlements = link.track_settlements();
-            queue::run(worker.clone(), source.address, group, demand, settlements).boxed()
+            queue::run(worker.clone(), address, group, demand, settlements).boxed()
         }
-        Reading::Stream(start) => {
-            stream::run(worker.clone(), source.address, start, demand).boxed()
+        Reading::Stream(address, start) => {
+            stream::run(worker.clone(), address, start, demand).boxed()
+        }
+        Reading::Node(id) => {
+            temporary::receive(worker.clone(), id, demand, link.track_settlements()).boxed()
+        }
+        Reading::NewNode(kind) => {
+            let address = worker.peer.new_node_address();
+            source.response.address = address.node_text();
+
+            let id = address.node.clone().expect("the address is a node's");
+            let work = temporary::receive(worker.clone(), id, demand, link.track_settlements());
+            temporary::own(worker.clone(), address, kind, work.boxed()).boxed()
+        }
+        Reading::Unsubscribe(subscription) => {
+            group::unsubscribe(worker.clone(), subscription, demand).boxed()
         }
     };
+
+    response.source = Some(Box::new(source.response));
     worker.spawn(work)?;
     Ok(LinkState::Outgoing(link))
 }
@@ -147,7 +190,12 @@ impl Link {
         let memory = worker.peer.reserve(LINK_BYTES + names_bytes)?;
 
         let mut response = Box::new(response_to(attach, worker.link.handle));
-        let (state, failure) = match start(&worker, attach, &mut response) {
+        let started = if attach.is_receiver {
+            start_outgoing(&worker, attach, &mut response)
+        } else {
+            start_incoming(&worker, attach, &mut response)
+        };
+        let (state, failure) = match started {
             Ok(state) => (state, None),
             Err(failure) => (LinkState::Stopped, Some(failure)),
         };
@@ -175,6 +223,9 @@ impl Link {
     }
 
     pub(super) fn handle_detach(&mut self, is_closed: bool) {
+        if is_closed && let LinkState::Outgoing(link) = &self.state {
+            link.handle_close();
+        }
         self.client_detach = Some(is_closed);
         self.stop();
     }
@@ -224,6 +275,13 @@ impl Link {
         out: &mut Output,
     ) {
         match (event, &mut self.state) {
+            (WorkerEvent::Found(topic), _) => {
+                if let Some(response) = &mut self.response
+                    && let Some(source) = &mut response.source
+                {
+                    source.address = Some(format!("/topics/{topic}"));
+                }
+            }
             (WorkerEvent::Ready, _) => {
                 channel.send(out, &self.response.take().expect("a worker is ready once"))
             }
@@ -241,6 +299,11 @@ impl Link {
                         AcknowledgeType::Reject => {
                             DeliveryState::Rejected(Rejected { error: None })
                         }
+                        AcknowledgeType::Fail => DeliveryState::Modified(Modified {
+                            delivery_failed: Some(true),
+                            undeliverable_here: None,
+                            message_annotations: None,
+                        }),
                         _ => DeliveryState::Released(Released {}),
                     };
                     channel.unsettled.remove(&id);

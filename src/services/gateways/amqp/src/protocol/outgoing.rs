@@ -98,6 +98,11 @@ impl OutgoingLink {
         self.must_send_flow |= flow.echo;
     }
 
+    /// Tells the worker that the client has closed the link, before the link is dropped.
+    pub(super) fn handle_close(&self) {
+        self.published.send_modify(|demand| demand.is_closed = true);
+    }
+
     pub(super) fn handle_messages(&mut self, messages: Vec<Vec<u8>>, memory: MemoryReservation) {
         assert!(
             self.pending.is_empty(),

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use fe2o3_amqp_types::definitions::{AmqpError, SessionError};
 use fe2o3_amqp_types::performatives as response;
+use tailwater_client::AcknowledgeType;
 
 use super::channel::{Channel, WINDOW};
 use super::link::{Link, LinkState};
@@ -17,6 +18,7 @@ use crate::codec::frame::Output;
 use crate::codec::performative::{Attach, Begin, Disposition, Flow, Performative};
 use crate::error::{Failure, Result};
 use crate::gateway::Peer;
+use crate::worker::queue::Settlement;
 use crate::worker::{LinkId, Worker, WorkerEvent};
 
 /// The most links of a connection.
@@ -85,11 +87,25 @@ impl Session {
         )
     }
 
-    /// Handles the client's end by detaching all links, as if the client had closed each of them.
+    /// Handles the client's end by detaching all links, which closes no durable subscription.
     pub(super) fn end(&mut self) {
         self.channel.is_ending = true;
         for link in self.links.values_mut() {
-            link.handle_detach(true);
+            link.handle_detach(false);
+        }
+    }
+
+    /// Counts a failure of each link's oldest unsettled message, which may have crashed the client.
+    /// The later messages were probably only prefetched, and are released when the links end.
+    pub(super) fn handle_loss(&mut self) {
+        for (handle, sequence) in self.channel.oldest_unsettled() {
+            if let LinkState::Outgoing(outgoing) = &self.links[&handle].state {
+                outgoing.settle(Settlement {
+                    sequence,
+                    outcome: AcknowledgeType::Fail,
+                    confirm: None,
+                });
+            }
         }
     }
 

@@ -351,6 +351,7 @@ impl Conversation {
         let (events, _) = mpsc::unbounded_channel();
         let peer = Peer {
             principal: caller.principal(),
+            container_id: "client".to_owned(),
             client: context.register_client(caller.name(), caller.address(), ""),
             gateway: Arc::new(Gateway::new(context, Duration::from_mins(1))),
             caller,

@@ -34,10 +34,19 @@ fn other_addresses_are_refused() {
         "/topics/t/partitions/-1",
         "/topics/t/partitions/2147483648",
         "/topics/t/partitions/x",
+        "/topics/t/temporary/",
+        "/topics/a b/temporary/1",
         "/exchanges/t",
         "/management",
     ];
     for text in rows {
         assert!(Address::parse(text).is_err(), "{text}");
+    }
+}
+
+#[test]
+fn advice_fits_into_an_error() {
+    for text in [NO_TRANSACTIONS, NO_SELECTORS, NO_NO_LOCAL] {
+        assert!(text.len() <= crate::error::DESCRIPTION_BYTES_MAX, "{text}");
     }
 }

@@ -1,16 +1,20 @@
 //! The Kafka side of AMQP links. Each link has a *worker* task, so that a slow request delays no
 //! other link.
 //!
-//! There are three kinds of worker. `publish` writes a sender's messages. For a receiver, `queue`
-//! consumes through a share group, and `stream` reads from an offset. A link sends its worker
-//! messages, *demand* (how many messages the client wants) and *settlements* (the client's
-//! outcomes) through channels, and the worker responds with [`WorkerEvent`]s. A worker ends when it
-//! fails, or when the link drops the channels. In the second case it first stores everything that
-//! it was sent.
+//! `publish` writes a sender's messages. For a receiver, `queue` consumes through a share group,
+//! which `group` creates and deletes, `stream` reads from an offset, and `temporary` reads a
+//! temporary queue or topic.
+//!
+//! A link sends its worker messages, *demand* (how many messages the client wants) and
+//! *settlements* (the client's outcomes) through channels, and the worker responds with
+//! [`WorkerEvent`]s. A worker ends when it fails, or when the link drops the channels. In the
+//! second case it first stores everything that it was sent.
 
+pub(crate) mod group;
 pub(crate) mod publish;
 pub(crate) mod queue;
 pub(crate) mod stream;
+pub(crate) mod temporary;
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -51,6 +55,8 @@ pub(crate) struct Demand {
     /// The number of the client's pending request to *drain*: to get the available messages now,
     /// and give up the remaining credit.
     pub(crate) drain: Option<u64>,
+    /// Whether the client has closed the link, as opposed to only detaching it.
+    pub(crate) is_closed: bool,
 }
 
 /// The result of writing a received message.
@@ -62,6 +68,8 @@ pub(crate) struct WriteResult {
 
 /// A message from a worker to its connection.
 pub(crate) enum WorkerEvent {
+    /// The topic of a link without a source. [`Self::Ready`] follows.
+    Found(Arc<str>),
     /// The link can be attached.
     Ready,
     /// The results of a batch of received messages.

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::join_all;
-use tailwater_client::Record;
+use tailwater_client::{Header, Record};
 use tailwater_feed::{Outgoing, send_records};
 use tailwater_security::Operation;
 use tailwater_service::{MemoryReservation, lock};
@@ -17,6 +17,7 @@ use tokio::sync::{Semaphore, mpsc};
 
 use super::{Worker, WorkerEvent, WriteResult};
 use crate::error::Result;
+use crate::temporary::NODE_HEADER;
 use crate::terminus::Address;
 
 /// The number of existing topics that a link remembers. At the limit, it forgets all of them.
@@ -53,6 +54,7 @@ pub(crate) async fn run(
 
     // Check a fixed address now, so that a bad address fails the attach.
     if let Some(address) = &address {
+        publisher.check_node(address)?;
         publisher.open(address).await?;
     }
     publisher.worker.emit(WorkerEvent::Ready);
@@ -66,6 +68,14 @@ pub(crate) async fn run(
         // Write the topics concurrently. The messages of each topic stay in order.
         let mut by_topic = BTreeMap::<_, Vec<_>>::new();
         for publication in batch {
+            if let Err(failure) = publisher.check_node(&publication.address) {
+                let result = WriteResult {
+                    delivery_id: publication.delivery_id,
+                    result: Err(failure),
+                };
+                publisher.worker.emit(WorkerEvent::Written(vec![result]));
+                continue;
+            }
             by_topic
                 .entry(Arc::clone(&publication.address.topic))
                 .or_default()
@@ -76,12 +86,39 @@ pub(crate) async fn run(
     }
 }
 
+impl Publication {
+    /// Takes the record, and adds the header of its temporary queue or topic, if it has one.
+    fn take_outgoing(&mut self) -> Outgoing {
+        let mut record = std::mem::take(&mut self.record);
+        if let Some(id) = &self.address.node {
+            record.headers.push(Header {
+                key: NODE_HEADER.into(),
+                value: Some(id.to_string().into()),
+            });
+        }
+        Outgoing {
+            partition: self.address.partition,
+            record,
+        }
+    }
+}
+
 impl Publisher {
+    /// Fails if the address is a temporary queue or topic that is known to be deleted.
+    fn check_node(&self, address: &Address) -> Result<()> {
+        match &address.node {
+            Some(id) => self.worker.peer.gateway.nodes.check_not_deleted(id),
+            None => Ok(()),
+        }
+    }
+
     /// Checks that the client may write to the address, and creates the topic if it is missing. A
     /// topic that has passed recently is not checked again.
     async fn open(&self, address: &Address) -> Result<()> {
         if !lock(&self.known_topics).contains(&address.topic) {
-            Box::pin(self.worker.open(address, Operation::Write, true)).await?;
+            // Only its owner creates the topic of temporary queues, with a short retention.
+            let may_create = address.node.is_none();
+            Box::pin(self.worker.open(address, Operation::Write, may_create)).await?;
             let mut known = lock(&self.known_topics);
             if known.len() == KNOWN_TOPICS_MAX {
                 known.clear();
@@ -119,10 +156,7 @@ impl Publisher {
         };
         self.open(&address).await?;
 
-        let records = Vec::from_iter(batch.iter_mut().map(|publication| Outgoing {
-            partition: publication.address.partition,
-            record: std::mem::take(&mut publication.record),
-        }));
+        let records = Vec::from_iter(batch.iter_mut().map(Publication::take_outgoing));
         let peer = &self.worker.peer;
         let topic = &address.topic;
         let outcomes = send_records(&peer.gateway.resends, &peer.caller, topic, &records).await?;

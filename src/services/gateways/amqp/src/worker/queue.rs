@@ -4,8 +4,8 @@
 //! [`run`] joins the group, and [`QueueReader::consume`] then alternates between storing the
 //! client's outcomes and fetching records. It acquires only as many records as the link has
 //! *credit* for, which is the number of messages that the client has asked for. It renews their
-//! acquisition locks until the client *settles* them (accepts, releases or rejects them) or
-//! detaches.
+//! acquisition locks until the client *settles* them (accepts, releases, fails or rejects
+//! them) or detaches. It rejects the records that have expired.
 //!
 //! A client can also ask to *drain* the link. The request is complete once the queue has no more
 //! messages for it.
@@ -14,21 +14,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fe2o3_amqp_types::definitions::AmqpError;
-use tailwater_client::{
-    AcknowledgeType, Client, Committed, ConfigResource, Error, ErrorCode, OffsetLookup,
-    OffsetQuery, Record, ShareRecord, Tokio, Topic, TopicPartition,
-};
+use tailwater_client::{AcknowledgeType, Error, ErrorCode, Record, ShareRecord, now_ms};
 use tailwater_feed::{GapNotice, QueueMember};
 use tailwater_security::Operation;
 use tailwater_service::{MemoryReservation, WorkerPool};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
-use super::{Demand, OUTAGE_MAX, Worker, WorkerEvent};
+use super::{Demand, OUTAGE_MAX, Worker, WorkerEvent, group};
 use crate::error::{Failure, Result};
-use crate::message::{Origin, from_record};
-use crate::terminus::Address;
+use crate::message::{Origin, from_record, is_expired};
+use crate::terminus::{Address, Group};
 
 /// The limit on a link's unsettled messages. At the limit, delivery waits.
 const UNSETTLED_MAX: usize = 10_000;
@@ -70,7 +66,7 @@ struct UnsettledRecord {
 struct QueueReader {
     worker: Worker,
     topic: Arc<str>,
-    group: Arc<str>,
+    group: Group,
     member: QueueMember,
     demand: watch::Receiver<Demand>,
     /// The unsettled records, by [`Settlement::sequence`].
@@ -80,6 +76,9 @@ struct QueueReader {
     sent: u64,
     /// The number of records that are expected to fill [`FETCH_BYTES`].
     fetch_records_max: usize,
+    /// The number of records in a row that had expired. A fetch asks for that many more than the
+    /// credit, so that a long series of them takes few round trips.
+    expired_in_a_row: usize,
     /// The last drain request that has been completed.
     completed_drain: Option<u64>,
     /// When the acquisition locks were last renewed.
@@ -97,7 +96,7 @@ struct QueueReader {
 pub(crate) async fn run(
     worker: Worker,
     address: Address,
-    group: Arc<str>,
+    group: Group,
     demand: watch::Receiver<Demand>,
     settlements: mpsc::UnboundedReceiver<Settlement>,
 ) -> Result<()> {
@@ -112,12 +111,12 @@ pub(crate) async fn run(
     let may_create = true;
     let topic = Box::pin(worker.open(&address, Operation::Read, may_create)).await?;
     let mut client = peer.caller.connect().await?;
-    let initialized = Box::pin(initialize_group(&mut client, &group, &topic)).await;
-    initialized.map_err(|error| worker.audited(error, "Read", "Group", &group))?;
+    let initialized = Box::pin(group::initialize(&worker, &mut client, &group, &topic)).await;
+    initialized.map_err(|error| worker.audited(error, "Read", "Group", &group.id))?;
     let member = QueueMember::new(
         client,
         &peer.caller,
-        &group,
+        &group.id,
         &topic,
         &peer.principal,
         &peer.gateway.queues,
@@ -144,6 +143,7 @@ pub(crate) async fn run(
         unsettled_by_partition: BTreeMap::new(),
         sent: 0,
         fetch_records_max: 1,
+        expired_in_a_row: 0,
         completed_drain: None,
         last_renewal: Instant::now(),
         last_activity: Instant::now(),
@@ -158,81 +158,25 @@ pub(crate) async fn run(
 
     // Release the unsettled records. If this fails, the end of the share session releases them.
     reader.acknowledge_unsettled(AcknowledgeType::Release);
-    _ = Box::pin(reader.member.consumer.close()).await;
+    _ = Box::pin(reader.member.close()).await;
+    result?;
 
     // Check for gaps a last time. The link is detaching, so a gap is only logged and counted.
-    if result.is_ok() {
-        gaps.check().await;
-    }
-    result
+    gaps.check().await;
+
+    let is_closed = reader.demand.borrow().is_closed;
+    Box::pin(group::finish(&worker, &reader.group, is_closed)).await
 }
 
-/// Makes a group that is new to a topic start at its beginning. By default it would skip the
-/// existing messages.
-async fn initialize_group(client: &mut Client<Tokio>, group: &str, topic: &Topic) -> Result<()> {
-    if has_started(client, group, &topic.name).await? {
-        return Ok(());
-    }
-
-    let query = Vec::from_iter(topic.partitions.iter().map(|partition| {
-        OffsetLookup::new(
-            Arc::clone(&topic.name),
-            partition.index,
-            OffsetQuery::Earliest,
-        )
-    }));
-    let offsets = Box::pin(client.offsets_or_end(&query)).await?;
-    let partitions = query
-        .into_iter()
-        .map(|lookup| TopicPartition::new(lookup.topic, lookup.partition));
-    let starts: Committed = partitions.zip(offsets).collect();
-    match Box::pin(client.reset_share_offsets(group, &starts)).await {
-        Err(error) if error.error_code() == Some(ErrorCode::NonEmptyGroup) => {}
-        result => return Ok(result?),
-    }
-
-    // The offsets of a group with members cannot be reset. That is harmless if another receiver has
-    // just initialized the group, or if the group is configured to start at the beginning.
-    if has_started(client, group, &topic.name).await? {
-        return Ok(());
-    }
-    let resource = ConfigResource::Group(group.to_owned());
-    let configs = Box::pin(client.resource_configs(&resource))
-        .await
-        .unwrap_or_default();
-    match configs
-        .get("share.auto.offset.reset")
-        .and_then(|config| config.value.as_deref())
-    {
-        Some("earliest") => Ok(()),
-        _ => Err(Failure::new(
-            AmqpError::ResourceLocked,
-            format!(
-                "share group {group} has members and would skip the topic's records; set its \
-                 share.auto.offset.reset to earliest"
-            ),
-        )),
-    }
-}
-
-/// Returns whether the share group has a start offset for any partition of the topic.
-async fn has_started(client: &mut Client<Tokio>, group: &str, topic: &str) -> Result<bool> {
-    let offsets = Box::pin(client.share_offsets(group)).await?;
-    Ok(offsets
-        .iter()
-        .any(|(partition, offset)| &*partition.topic == topic && offset.start_offset >= 0))
+/// An acquired record, with the facts about its delivery.
+struct Acquired {
+    held: ShareRecord,
+    origin: Origin<'static>,
 }
 
 /// Encodes records as messages. Returns the records, stripped of their content, and the messages.
-/// `limit` is the group's limit on the deliveries of a record.
-fn encode(records: Vec<ShareRecord>, limit: Option<i16>) -> (Vec<ShareRecord>, Vec<Vec<u8>>) {
-    let pairs = records.into_iter().map(|mut held| {
-        let origin = Origin {
-            partition: held.partition,
-            earlier_deliveries: held.delivery_count.max(1) as u32 - 1,
-            is_last_delivery: limit.is_some_and(|limit| held.delivery_count >= limit),
-            position: None,
-        };
+fn encode(records: Vec<Acquired>) -> (Vec<ShareRecord>, Vec<Vec<u8>>) {
+    let pairs = records.into_iter().map(|Acquired { mut held, origin }| {
         let message = from_record(&held.record, &origin);
         held.record = Record {
             offset: held.record.offset,
@@ -251,6 +195,7 @@ impl QueueReader {
     ) -> Result<()> {
         // A fetch of no records joins the group.
         self.fetch(0, Duration::ZERO).await?;
+        Box::pin(group::check_joined(&self.worker, &self.group)).await?;
         self.worker.emit(WorkerEvent::Ready);
 
         let mut received = Vec::new();
@@ -315,10 +260,11 @@ impl QueueReader {
 
         // Test whether the user has the memory for a fetch, and acquire nothing if not. Waiting is
         // better than failing after the records are acquired.
-        match self.worker.peer.reserve(2 * FETCH_BYTES) {
-            Ok(_) => room.min(demand.credit as usize).min(self.fetch_records_max),
-            Err(_) => 0,
+        if self.worker.peer.reserve(2 * FETCH_BYTES).is_err() {
+            return 0;
         }
+        let wanted = self.fetch_records_max.min(demand.credit as usize);
+        room.min(wanted + self.expired_in_a_row)
     }
 
     /// Fetches up to `count` records and gives them to the link. Returns true if the queue was
@@ -350,22 +296,52 @@ impl QueueReader {
         result.map(|()| false)
     }
 
+    /// Rejects the records that have expired, and returns the others.
+    fn reject_expired(&mut self, records: Vec<ShareRecord>) -> Vec<Acquired> {
+        let now = now_ms();
+        let limit = self.member.delivery_limit();
+
+        let mut live = Vec::with_capacity(records.len());
+        for held in records {
+            if is_expired(&held.record, now) {
+                self.member.settle(&held, AcknowledgeType::Reject);
+                self.worker.peer.gateway.expired_messages.inc();
+                self.expired_in_a_row += 1;
+                continue;
+            }
+
+            self.expired_in_a_row = 0;
+            let origin = Origin {
+                partition: held.partition,
+                is_first_acquirer: held.delivery_count <= 1,
+                failures: self.member.failures(&held),
+                is_last_delivery: limit.is_some_and(|limit| held.delivery_count >= limit),
+                position: None,
+            };
+            live.push(Acquired { held, origin });
+        }
+        live
+    }
+
     /// Encodes acquired records, tracks them as unsettled, and gives the messages to the link.
     async fn deliver(&mut self, records: Vec<ShareRecord>) -> Result<()> {
+        let records = self.reject_expired(records);
+        if records.is_empty() {
+            return Ok(());
+        }
+
         let peer = &self.worker.peer;
         let memory = Arc::new(peer.reserve(records.len() * UNSETTLED_BYTES)?);
-
-        let limit = self.member.delivery_limit();
         let headers: usize = records
             .iter()
-            .map(|acquired| acquired.record.headers.len())
+            .map(|acquired| acquired.held.record.headers.len())
             .sum();
         let (records, messages) = if headers > INLINE_HEADERS_MAX {
             WorkerPool::Compute
-                .run(&peer.principal, move |_| encode(records, limit))
+                .run(&peer.principal, move |_| encode(records))
                 .await?
         } else {
-            encode(records, limit)
+            encode(records)
         };
 
         for held in records {
@@ -397,7 +373,7 @@ impl QueueReader {
             .is_some_and(|warm_up_end| Instant::now() < warm_up_end)
         {
             let mut client = self.worker.peer.caller.client().await?;
-            let offsets = Box::pin(client.share_offsets(&self.group)).await.ok();
+            let offsets = Box::pin(client.share_offsets(&self.group.id)).await.ok();
             drop(client);
 
             // The total is unknown if the lag of any partition is unknown (negative).
@@ -440,11 +416,7 @@ impl QueueReader {
             self.unsettled_by_partition
                 .entry(record.partition)
                 .and_modify(|count| *count -= 1);
-            if !self.member.consumer.is_lock_lost(&record) {
-                self.member
-                    .consumer
-                    .acknowledge(&record, settlement.outcome);
-            }
+            self.member.settle(&record, settlement.outcome);
             settled.push((settlement, record));
         }
 
@@ -488,7 +460,7 @@ impl QueueReader {
                 return Err(self.worker.audited(error, "Read", "Topic", &self.topic));
             }
             Some(E::GroupAuthorizationFailed) => {
-                return Err(self.worker.audited(error, "Read", "Group", &self.group));
+                return Err(self.worker.audited(error, "Read", "Group", &self.group.id));
             }
             Some(E::GroupMaxSizeReached) => {
                 return Err(Failure::limit(
@@ -509,7 +481,7 @@ impl QueueReader {
         if failing_since.elapsed() > OUTAGE_MAX {
             return Err(error.into());
         }
-        tracing::debug!(group = &*self.group, %error, "share request failed");
+        tracing::debug!(group = &*self.group.id, %error, "share request failed");
         self.warm_up_end = None;
         Ok(())
     }

@@ -11,7 +11,7 @@
 
 use std::sync::Arc;
 
-use tailwater_client::OffsetQuery;
+use tailwater_client::{OffsetQuery, now_ms};
 use tailwater_feed::{
     Event, PartitionRecord, Position, RawFormat, Start, Subscriber, Subscription, resume_message,
 };
@@ -20,7 +20,7 @@ use tokio::sync::watch;
 
 use super::{Demand, Worker, WorkerEvent};
 use crate::error::{DESCRIPTION_BYTES_MAX, Failure, Result};
-use crate::message::{Origin, from_record};
+use crate::message::{Origin, from_record, is_expired};
 use crate::terminus::{Address, StreamStart};
 
 struct StreamReader {
@@ -47,8 +47,11 @@ pub(crate) async fn run(
     start: StreamStart,
     demand: watch::Receiver<Demand>,
 ) -> Result<()> {
-    // Check the permission. Unlike a queue, a stream does not create a missing topic (`false`).
-    let topic = Box::pin(worker.open(&address, Operation::Read, false)).await?;
+    // Check the permission. A subscriber to new messages may be there before the first sender, and
+    // then creates the topic. Any other start refers to records that should exist.
+    let may_create = matches!(start, StreamStart::Query(OffsetQuery::HighWatermark))
+        && address.partition.is_none();
+    let topic = Box::pin(worker.open(&address, Operation::Read, may_create)).await?;
     let mut reader = StreamReader {
         worker: worker.clone(),
         address,
@@ -171,14 +174,19 @@ impl StreamReader {
     async fn send(&mut self, events: Vec<Event>) -> Result<()> {
         let mut messages = Vec::new();
         let mut failure = None;
+        let now = now_ms();
         for Event { position, record } in events {
             match record.map(RawFormat::decode) {
                 Some(Ok(PartitionRecord { partition, record })) if self.includes(partition) => {
+                    if is_expired(&record, now) {
+                        self.worker.peer.gateway.expired_messages.inc();
+                        continue;
+                    }
+
                     let origin = Origin {
                         partition,
-                        earlier_deliveries: 0,
-                        is_last_delivery: false,
                         position: Some(&position),
+                        ..Origin::default()
                     };
                     messages.push(from_record(&record, &origin));
                 }

@@ -604,6 +604,9 @@ impl Connection {
     /// Writes what the client has sent, stores the session, releases the claim, and closes the
     /// socket, in that order.
     async fn close(mut self: Box<Self>, mut error: Option<MqttError>) {
+        if error.as_ref().is_some_and(MqttError::is_client_gone) {
+            self.window.fail_oldest_lease();
+        }
         if !self.is_in_doubt {
             error = error.or(self.complete_writes().await.err());
         }

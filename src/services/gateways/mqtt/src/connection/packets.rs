@@ -16,6 +16,7 @@ use rmqtt_codec::types::Publish;
 use rmqtt_codec::v5::{
     self, DisconnectReasonCode, Packet, RetainHandling, SubscribeAckReason, UnsubscribeAckReason,
 };
+use tailwater_client::AcknowledgeType;
 use tailwater_service::now_ms;
 
 use super::Connection;
@@ -99,6 +100,11 @@ impl Connection {
 
             // The remaining packets acknowledge the gateway's messages.
             Packet::PublishAck(ack) => match self.window.find_lease(ack.packet_id) {
+                // After a negative PUBACK, no other member may get the message (section 4.8.2).
+                Some(index) if ack.reason_code as u8 >= FAILURE_CODE_MIN => {
+                    let sent = self.window.leases.remove(index);
+                    sent.lease.settle(AcknowledgeType::Reject);
+                }
                 Some(index) => self.window.leases.remove(index).lease.accept(),
                 None => self.complete(ack.packet_id, Awaited::Puback),
             },

@@ -2,6 +2,8 @@
 
 use std::num::NonZeroU16;
 
+use tailwater_client::AcknowledgeType;
+
 use super::waits::PredecessorWaits;
 use crate::delivery::Lease;
 
@@ -18,6 +20,15 @@ pub(super) struct Window {
 }
 
 impl Window {
+    /// Counts a failure of the oldest unacknowledged lease, whose message may have crashed the
+    /// client. Clients acknowledge in order (section 4.6), so the others were only prefetched.
+    pub(super) fn fail_oldest_lease(&mut self) {
+        if !self.leases.is_empty() {
+            let oldest = self.leases.remove(0);
+            oldest.lease.settle(AcknowledgeType::Fail);
+        }
+    }
+
     /// Returns the index in [`Self::leases`] of the message with this packet ID.
     pub(super) fn find_lease(&self, id: NonZeroU16) -> Option<usize> {
         self.leases.iter().position(|sent| sent.id == id)

@@ -9,7 +9,7 @@
 //! that do not match the filter, and lends the others to the members in rotation:
 //!
 //! ```text
-//!   broker --poll--> held and waiting --lend--> a member's Lease --accept--> acknowledged
+//!   broker --poll--> held and waiting --lend--> a member's Lease --settle--> acknowledged
 //!                           ^                        |
 //!                           +-------- dropped -------+
 //! ```
@@ -169,10 +169,11 @@ pub(crate) async fn delete_share(instance: &Instance, claim: &Claim) -> Result<(
 struct Settlement {
     /// A key of [`Worker::held`].
     number: u64,
-    is_delivered: bool,
+    /// The outcome for the broker, or `None` if the message goes to the next member.
+    outcome: Option<AcknowledgeType>,
 }
 
-/// A message that is lent to one member. If the lease is dropped without [`Lease::accept`], the
+/// A message that is lent to one member. If the lease is dropped without [`Lease::settle`], the
 /// message goes to the next member.
 pub(crate) struct Lease {
     pub(crate) filter: Filter,
@@ -184,8 +185,13 @@ pub(crate) struct Lease {
 
 impl Lease {
     /// Marks the message as delivered, and ends the lease.
-    pub(crate) fn accept(mut self) {
-        self.settlement.is_delivered = true;
+    pub(crate) fn accept(self) {
+        self.settle(AcknowledgeType::Accept);
+    }
+
+    /// Ends the lease with an outcome for the broker.
+    pub(crate) fn settle(mut self, outcome: AcknowledgeType) {
+        self.settlement.outcome = Some(outcome);
     }
 }
 
@@ -451,12 +457,13 @@ impl Worker {
 
             // If the next poll could acquire nothing, wait for a settlement first.
             let is_blocked = self.lend() == 0 || wanted == 0;
-            self.commit_settlements(consumer, is_blocked).await;
+            self.commit_settlements(&mut member, is_blocked).await;
         }
 
         // Ignore a failure to close, because the broker releases the records in any case.
-        _ = member.consumer.close().await;
-        member.gaps.check().await;
+        let gaps = Arc::clone(&member.gaps);
+        _ = member.close().await;
+        gaps.check().await;
         Ok(())
     }
 
@@ -533,7 +540,7 @@ impl Worker {
                     message: Arc::clone(&self.held[&number].message),
                     settlement: Settlement {
                         number,
-                        is_delivered: false,
+                        outcome: None,
                     },
                     worker: self.settlement_sender.clone(),
                     credit: Some(credit),
@@ -554,14 +561,15 @@ impl Worker {
     }
 
     /// Commits what the members have settled. With `waits`, first waits briefly for a settlement.
-    async fn commit_settlements(&mut self, consumer: &mut ShareConsumer<Tokio>, waits: bool) {
+    async fn commit_settlements(&mut self, member: &mut QueueMember, waits: bool) {
         if waits && let Ok(Some(settlement)) = timeout(POLL_WAIT, self.settlements.recv()).await {
-            self.apply_settlement(consumer, settlement);
+            self.apply_settlement(member, settlement);
         }
         while let Ok(settlement) = self.settlements.try_recv() {
-            self.apply_settlement(consumer, settlement);
+            self.apply_settlement(member, settlement);
         }
 
+        let consumer = &mut member.consumer;
         if let Err(error) = Box::pin(consumer.commit()).await {
             tracing::debug!(group = &*self.share.group, %error, "cannot acknowledge records");
         }
@@ -572,12 +580,14 @@ impl Worker {
         self.waiting.retain(|number| self.held.contains_key(number));
     }
 
-    /// Accepts a delivered record, or queues an undelivered record for the next member.
-    fn apply_settlement(&mut self, consumer: &mut ShareConsumer<Tokio>, settlement: Settlement) {
-        if !settlement.is_delivered {
+    /// Acknowledges a record that has an outcome, or else queues it for the next member.
+    fn apply_settlement(&mut self, member: &mut QueueMember, settlement: Settlement) {
+        let Some(outcome) = settlement.outcome else {
             self.waiting.push_back(settlement.number);
-        } else if let Some(held) = self.held.remove(&settlement.number) {
-            consumer.acknowledge(&held.acquired, AcknowledgeType::Accept);
+            return;
+        };
+        if let Some(held) = self.held.remove(&settlement.number) {
+            member.settle(&held.acquired, outcome);
         }
     }
 }
