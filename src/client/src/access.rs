@@ -5,15 +5,18 @@
 //! `request_any` is the highest API version to use. The closure builds the request for the version
 //! that was negotiated.
 
+use std::collections::BTreeMap;
+
 use kafka_protocol::messages::alter_client_quotas_request::{EntityData, EntryData, OpData};
 use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
 use kafka_protocol::messages::describe_acls_response::{AclDescription, DescribeAclsResource};
 use kafka_protocol::messages::{
     AlterClientQuotasRequest, CreateAclsRequest, DeleteAclsRequest, DescribeAclsRequest,
-    DescribeClientQuotasRequest, DescribeClusterRequest,
+    DescribeAclsResponse, DescribeClientQuotasRequest, DescribeClusterRequest,
 };
 use tailwater_security::{Acl, NamePattern, Numbered, Operation, Permission, ResourceType};
+use tailwater_wire::access_changes::roles;
 
 use crate::client::text;
 use crate::{Client, Error, Runtime};
@@ -24,6 +27,42 @@ const ANY: i8 = 1;
 /// A quota entity: pairs of entity type (`user`, `client-id`, `ip`) and name. A name of `None` is
 /// the default entity.
 pub type QuotaEntity = Vec<(String, Option<String>)>;
+
+/// The ACLs that the MQTT gateway applies.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MqttRules {
+    /// The ACLs that have an [`Acl::mqtt_filter`].
+    pub acls: Vec<Acl>,
+    /// The members of each role, if any of the ACLs is for a role.
+    pub roles: BTreeMap<String, Vec<String>>,
+}
+
+/// Builds the request for all ACLs of the resource type with this code.
+fn describe_acls_request(resource_type: i8) -> DescribeAclsRequest {
+    DescribeAclsRequest::default()
+        .with_resource_type_filter(resource_type)
+        .with_resource_name_filter(None)
+        .with_pattern_type_filter(ANY)
+        .with_principal_filter(None)
+        .with_host_filter(None)
+        .with_operation(ANY)
+        .with_permission_type(ANY)
+}
+
+/// Returns the ACLs in a response, omitting those with unknown codes.
+fn decode_acls(response: &DescribeAclsResponse) -> Result<Vec<Acl>, Error> {
+    let error_message = response.error_message.as_deref();
+    Error::check(response.error_code, error_message, || {
+        "listing ACLs".to_owned()
+    })?;
+
+    let mut acls = Vec::new();
+    for resource in &response.resources {
+        let entries = resource.acls.iter();
+        acls.extend(entries.filter_map(|entry| decode_acl(resource, entry)));
+    }
+    Ok(acls)
+}
 
 /// Converts an entry of a DescribeAcls response. Returns `None` if the entry has an unknown code.
 fn decode_acl(resource: &DescribeAclsResource, entry: &AclDescription) -> Option<Acl> {
@@ -44,29 +83,24 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the user is not authorized or the cluster has no authorizer.
     pub async fn acls(&mut self) -> Result<Vec<Acl>, Error> {
-        let request = |_| {
-            DescribeAclsRequest::default()
-                .with_resource_type_filter(ANY)
-                .with_resource_name_filter(None)
-                .with_pattern_type_filter(ANY)
-                .with_principal_filter(None)
-                .with_host_filter(None)
-                .with_operation(ANY)
-                .with_permission_type(ANY)
-        };
+        let request = |_| describe_acls_request(ANY);
+        decode_acls(&self.request_controller(3, request).await?)
+    }
 
-        let response = self.request_controller(3, request).await?;
-        let error_message = response.error_message.as_deref();
-        Error::check(response.error_code, error_message, || {
-            "listing ACLs".to_owned()
-        })?;
+    /// Lists the MQTT rules, at the broker that [`Client::identity`] describes afterwards.
+    ///
+    /// # Errors
+    /// Fails like [`Client::acls`].
+    pub async fn mqtt_rules(&mut self) -> Result<MqttRules, Error> {
+        let request = |_| describe_acls_request(ResourceType::Topic.code());
+        let response = self.request_any(3, request).await?;
 
-        let mut acls = Vec::new();
-        for resource in &response.resources {
-            let entries = resource.acls.iter();
-            acls.extend(entries.filter_map(|entry| decode_acl(resource, entry)));
-        }
-        Ok(acls)
+        let mut acls = decode_acls(&response)?;
+        acls.retain(|acl| acl.mqtt_filter().is_some());
+        Ok(MqttRules {
+            acls,
+            roles: roles(&response).unwrap_or_default(),
+        })
     }
 
     /// Returns whether the user may alter the cluster, which changing ACLs requires.

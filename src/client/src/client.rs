@@ -98,7 +98,7 @@ pub struct Client<R: Runtime> {
     pub(crate) runtime: R,
     pub(crate) config: Config,
     /// The connection to the first reachable broker, used for requests that any broker can serve.
-    bootstrap: Option<Connection<R::Stream>>,
+    pub(crate) bootstrap: Option<Connection<R::Stream>>,
     /// The connections to leaders and coordinators, by broker ID.
     connections: BTreeMap<i32, Connection<R::Stream>>,
     connections_opened: u64,
@@ -188,6 +188,13 @@ impl<R: Runtime> Client<R> {
     /// ignores that setting.
     pub fn acl_hosts(&self) -> Option<Arc<AclHosts>> {
         self.bootstrap.as_ref()?.acl_hosts.clone()
+    }
+
+    /// Returns the user as the broker sees it, for the connection that serves requests to any
+    /// broker. Returns `None` in the same cases as [`Client::acl_hosts`], except after
+    /// [`Client::load_identity`].
+    pub fn identity(&self) -> Option<&crate::Identity> {
+        self.bootstrap.as_ref()?.identity.as_deref()
     }
 
     /// Returns how many connections to leaders and coordinators have been opened. If the count is

@@ -14,6 +14,7 @@ use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::api_versions_response::ApiVersion;
 use kafka_protocol::messages::{ApiKey, ApiVersionsRequest, RequestHeader};
 use kafka_protocol::protocol::{Encodable, Request, StrBytes};
+use tailwater_wire::access_changes::Identity;
 use tailwater_wire::cluster_rpc;
 use tailwater_wire::forwarding::{AclHosts, FORWARDING_VERSION, forwarding_request};
 use tailwater_wire::prevalidate::response;
@@ -61,6 +62,8 @@ pub struct Connection<S> {
     pub(crate) token_owner: Option<String>,
     /// The broker's response to [`Config::forwarded_for`].
     pub(crate) acl_hosts: Option<Arc<AclHosts>>,
+    /// The connection's user, from the same response.
+    pub(crate) identity: Option<Box<Identity>>,
 }
 
 /// A request that awaits its response.
@@ -181,6 +184,7 @@ impl<S: Stream> Connection<S> {
             sasl: None,
             token_owner: None,
             acl_hosts: None,
+            identity: None,
         };
 
         // Negotiate the API versions. Every broker supports ApiVersions version 0.
@@ -210,6 +214,7 @@ impl<S: Stream> Connection<S> {
                 format!("naming a client to {addr}")
             })?;
             connection.acl_hosts = AclHosts::from_response(&response).map(Arc::new);
+            connection.identity = Identity::from_response(&response).map(Box::new);
         }
 
         // The handshake is complete, so the full response size limit applies from here on.

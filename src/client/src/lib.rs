@@ -100,7 +100,7 @@ mod topic_load;
 mod transaction_admin;
 mod users;
 
-pub use access::QuotaEntity;
+pub use access::{MqttRules, QuotaEntity};
 pub use address::{Address, InvalidAddress, PORT};
 pub use admin::{ConfigChange, ConfigEntry, Configs, DiskUsage, NewTopic, split_config_value};
 pub use admin_listener::AdminListener;
@@ -145,6 +145,9 @@ pub use tailwater_codec::TopicPartition;
 pub use tailwater_codec::messages::ShareGap;
 pub use tailwater_record::{Codec, Compression, Lag};
 pub use tailwater_security as security;
+pub use tailwater_wire::access_changes::{
+    AccessChange, AccessChanges, Identity, MetadataVersion, Subject,
+};
 pub use tailwater_wire::forwarding::AclHosts;
 pub use tailwater_wire::holdings::Holding;
 pub use tailwater_wire::partition_traffic::PartitionTraffic;

@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 
 use kafka_protocol::messages::{DescribeClusterRequest, GroupId, HeartbeatRequest};
 use tailwater_security::{Numbered, Operation};
+use tailwater_wire::access_changes::{AccessChanges, Identity, changes_request, identity_request};
+use tailwater_wire::forwarding::FORWARDING_VERSION;
 
 use crate::client::{metadata_request, text};
 use crate::retry::retry;
@@ -78,6 +80,34 @@ impl<R: Runtime> Client<R> {
             Some(ErrorCode::UnknownMemberId | ErrorCode::GroupIdNotFound) => Ok(true),
             _ => sent.map(|()| true),
         }
+    }
+
+    /// Requests [`Client::identity`], for a client without
+    /// [`Config::forwarded_for`](crate::Config::forwarded_for). Does not retry.
+    ///
+    /// # Errors
+    /// Fails if no broker responds.
+    pub async fn load_identity(&mut self) -> Result<(), Error> {
+        let response = self
+            .request_any(FORWARDING_VERSION, |_| identity_request())
+            .await?;
+        if let Some(connection) = &mut self.bootstrap {
+            connection.identity = Identity::from_response(&response).map(Box::new);
+        }
+        Ok(())
+    }
+
+    /// Returns whose credentials or ACLs have changed after the metadata version with the number
+    /// `after`. Does not retry.
+    ///
+    /// # Errors
+    /// Fails if no broker responds, or the broker is not Tailwater.
+    pub async fn access_changes(&mut self, after: u64) -> Result<AccessChanges, Error> {
+        let response = self
+            .request_any(FORWARDING_VERSION, |_| changes_request(after))
+            .await?;
+        AccessChanges::from_response(&response)
+            .ok_or_else(|| self.missing_from_response("the changes of credentials and ACLs"))
     }
 
     /// Returns the operations that the user may perform on the cluster. A user who may not describe

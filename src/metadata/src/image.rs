@@ -20,6 +20,7 @@ use super::limits::{
 };
 use super::security::{Security, SecurityRecord};
 use super::{OFFSETS_TOPIC, Origin, Phase, TRANSACTIONS_TOPIC, TopicKey, TopicTarget};
+use crate::access_history::{AccessHistory, Change};
 use crate::config::{BrokerSettings, ConfigResource, Overrides, ResourceKind, TopicConfig};
 use crate::journal_mark::JournalMarks;
 use crate::link::{FROZEN_CONFIG, LinkConfig};
@@ -165,6 +166,7 @@ pub struct MetadataImage {
     security: Arc<Security>,
     /// Incremented by every change that may affect authorization.
     access_version: u64,
+    access_history: AccessHistory,
     cluster: Option<Arc<ClusterImage>>,
     next_producer_id: i64,
     /// The deleted topics whose objects may still be in the bucket.
@@ -194,6 +196,7 @@ impl MetadataImage {
             settings,
             security: Arc::default(),
             access_version: 0,
+            access_history: AccessHistory::default(),
             cluster: None,
             next_producer_id: 0,
             remote_deletions: RedBlackTreeSetSync::new_sync(),
@@ -253,6 +256,25 @@ impl MetadataImage {
         self.access_version
     }
 
+    /// Returns the recent changes of credentials and ACLs.
+    pub fn access_history(&self) -> &AccessHistory {
+        &self.access_history
+    }
+
+    /// Starts the access history at the current version, after a snapshot has been loaded.
+    pub(crate) fn reset_access_history(&mut self) {
+        self.access_history = AccessHistory::starting_after(self.version);
+    }
+
+    /// Returns an ID that all images with comparable versions share, which are those of one quorum.
+    /// Returns `None` for a standalone broker, whose versions are not stored.
+    pub fn history_id(&self) -> Option<u64> {
+        let cluster = self.cluster.as_deref()?;
+        let quorum_id = cluster.recovered_quorums.last().unwrap_or(&cluster.id);
+        let (high, low) = quorum_id.as_u64_pair();
+        Some(high ^ low)
+    }
+
     /// Applies a change to the ACLs, credentials, quotas or delegation tokens.
     pub(crate) fn apply_security_record(&mut self, change: &SecurityRecord) {
         match change {
@@ -270,6 +292,11 @@ impl MetadataImage {
 
         Arc::make_mut(&mut self.security).apply(change);
         self.raise_access_version();
+
+        let rules = self.settings.access.as_deref();
+        let allows_without_acls = rules.is_some_and(|rules| rules.allow_if_no_acl_found);
+        let changes = Change::of_record(change, allows_without_acls);
+        self.access_history.push(self.version + 1, changes);
     }
 
     /// Takes a token that is about to be replaced or removed out of the ledger.
@@ -542,6 +569,10 @@ impl MetadataImage {
 
     /// Replaces the broker's settings and recomputes every topic's effective configuration.
     pub(crate) fn set_settings(&mut self, settings: Arc<BrokerSettings>) {
+        if settings.access != self.settings.access {
+            self.access_history
+                .push(self.version + 1, vec![Change::EVERYTHING]);
+        }
         self.settings = settings;
         self.raise_access_version();
         let topics: Vec<Topic> = self.topics().map(|topic| Topic::clone(topic)).collect();
@@ -558,6 +589,7 @@ impl MetadataImage {
         // An image from a snapshot can replace an older one, whose cached authorization decisions
         // must not be reused.
         self.access_version = version;
+        self.reset_access_history();
     }
 
     /// Increases the access version to at least the next metadata version. Loading a snapshot sets

@@ -49,6 +49,7 @@
 //! # Ok::<(), tailwater_metadata::MetadataError>(())
 //! ```
 
+pub mod access_history;
 pub mod balancer;
 mod bucket_readers;
 mod cluster;

@@ -150,6 +150,12 @@ impl Security {
         Scram::ALL.into_iter().filter(has)
     }
 
+    /// Returns a hash of a principal's name that is the same on all nodes, and from which a client
+    /// cannot learn the name.
+    pub fn principal_hash(&self, principal: &str) -> u64 {
+        tailwater_security::keyed_hash(&self.secret, "principal hash", principal.as_bytes())
+    }
+
     /// Returns whether the secret for unknown users' decoy salts has not been generated yet.
     pub(crate) fn lacks_secret(&self) -> bool {
         self.secret == [0; SECRET_BYTES]

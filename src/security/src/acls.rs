@@ -18,6 +18,7 @@ use std::sync::Arc;
 use rpds::RedBlackTreeMapSync as Map;
 
 use crate::acl::{ANY_NAME, Acl, AclFilter, NamePattern, Operation, Permission, ResourceType};
+use crate::mqtt_rule::MQTT_RULE_PREFIX;
 
 /// The result of evaluating the ACLs for one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -443,6 +444,10 @@ impl Acls {
         for pattern in NamePattern::ALL {
             for by_resource in self.rules_of(requester) {
                 for (name, rules) in by_resource.of(resource, *pattern) {
+                    // An MQTT rule names no Kafka topic.
+                    if resource == ResourceType::Topic && name.starts_with(MQTT_RULE_PREFIX) {
+                        continue;
+                    }
                     if has_permission(rules, Permission::Allow) && !is_denied(*pattern, name) {
                         return true;
                     }

@@ -14,6 +14,7 @@ mod acls;
 mod asn1;
 mod authorizer;
 mod mapping;
+mod mqtt_rule;
 mod oauth_bearer;
 mod principal;
 mod protocol;
@@ -38,6 +39,7 @@ pub use acl::{
 pub use acls::{AclDecision, Acls};
 pub use authorizer::{CLUSTER_NAME, CachingAuthorizer, Rules};
 pub use mapping::{Mapping, MappingError};
+pub use mqtt_rule::{CLIENT_ID_PLACEHOLDER, MQTT_RULE_PREFIX, MqttRuleError, USER_PLACEHOLDER};
 pub use oauth_bearer::{Bearer, client_first_bearer, parse_bearer};
 pub use principal::{ANONYMOUS, Principal, roles_of};
 pub use protocol::{Mechanism, Protocol};
@@ -71,6 +73,15 @@ pub fn base64(bytes: &[u8]) -> String {
 pub fn from_base64(text: &str) -> Option<Vec<u8>> {
     use base64::Engine as _;
     base64::engine::general_purpose::STANDARD.decode(text).ok()
+}
+
+/// Returns 64 bits of an HMAC-SHA-256 of `data`. Its key is derived from `secret` and `purpose`, so
+/// the result reveals nothing about other uses of the secret.
+pub fn keyed_hash(secret: &[u8], purpose: &str, data: &[u8]) -> u64 {
+    let key = Scram::Sha256.hmac(purpose.as_bytes(), secret);
+    let tag = Scram::Sha256.hmac(key.as_ref(), data);
+    let bytes = tag.as_ref().iter().take(size_of::<u64>());
+    bytes.fold(0, |hash, byte| hash << 8 | u64::from(*byte))
 }
 
 /// Compares two secrets in constant time.

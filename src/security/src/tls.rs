@@ -25,7 +25,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 pub use self::error::TlsError;
 use self::identity::Identities;
-pub use self::subject::distinguished_name;
+pub use self::subject::{common_name, distinguished_name};
 use self::trust::Trust;
 use self::verifier::{ClientVerifier, HostnameCheck, ServerVerifier};
 pub use crate::keystore::{Keystore, KeystoreError, Secret, StoreError};

@@ -12,6 +12,7 @@ use kafka_protocol::protocol::StrBytes;
 use tailwater_codec::kafka::LengthEncoding::Compact;
 use tailwater_codec::kafka::Reader;
 
+use crate::access_changes::{ACCESS_CHANGES_TAG, IDENTITY_TAG, parse_after};
 use crate::api::ApiKey;
 use crate::fields::{read_nullable_str, read_str};
 use crate::forwarding::{FORWARDING_TAG, parse_client};
@@ -38,6 +39,10 @@ pub struct ApiVersionsRequest {
     pub node_id: Option<i32>,
     /// The address of the client for which a proxy makes requests; see [`crate::forwarding`].
     pub forwarded_for: Option<IpAddr>,
+    /// Whether a service asks for its connection's [identity](crate::access_changes::Identity).
+    pub wants_identity: bool,
+    /// The version after which a service asks for [changes](crate::access_changes).
+    pub access_changes_after: Option<u64>,
 }
 
 impl ApiVersionsRequest {
@@ -63,6 +68,10 @@ impl ApiVersionsRequest {
             let value = reader.take(size)?;
             if tag == u32::from(FORWARDING_TAG) {
                 request.forwarded_for = parse_client(value);
+            } else if tag == u32::from(IDENTITY_TAG) {
+                request.wants_identity = true;
+            } else if tag == u32::from(ACCESS_CHANGES_TAG) {
+                request.access_changes_after = parse_after(value);
             }
         }
         Ok(request)

@@ -84,10 +84,15 @@ impl AclHosts {
 /// Returns the request that names `client`. It must follow authentication, and applies until the
 /// connection ends.
 pub fn forwarding_request(client: IpAddr) -> ApiVersionsRequest {
+    private_request(FORWARDING_TAG, client.to_string().into_bytes())
+}
+
+/// Returns an ApiVersions request of [`FORWARDING_VERSION`] with one private field.
+pub(crate) fn private_request(tag: u16, value: Vec<u8>) -> ApiVersionsRequest {
     ApiVersionsRequest::default()
         .with_client_software_name("tailwater".into())
         .with_client_software_version(env!("CARGO_PKG_VERSION").into())
-        .with_unknown_tagged_field(FORWARDING_TAG.into(), client.to_string().into())
+        .with_unknown_tagged_field(tag.into(), value.into())
 }
 
 /// Returns the client's address from the value of a request's field, if the value is valid.

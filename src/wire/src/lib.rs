@@ -19,6 +19,7 @@
 #![deny(clippy::indexing_slicing)]
 #![cfg_attr(test, allow(clippy::indexing_slicing, clippy::unwrap_used))]
 
+pub mod access_changes;
 pub mod api;
 pub mod api_versions;
 pub mod bucket_readers;

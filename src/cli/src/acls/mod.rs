@@ -1,7 +1,8 @@
 //! `acls`: lists, adds and removes ACLs.
 //!
 //! A resource is written as `topic:orders` (literal), `topic:orders-*` (prefix) or `topic:*`
-//! (wildcard). The flags of kafka-acls and rpk are accepted too, and are translated in the module
+//! (wildcard). `mqtt:devices/%u/#` is an MQTT rule, which is stored as a topic ACL with that name.
+//! The flags of kafka-acls and rpk are accepted too, and are translated in the module
 //! `kafka_flags`. `remove` reads all ACLs, prints the matching ones, and with `--execute` deletes
 //! exactly those.
 
@@ -10,7 +11,9 @@ mod kafka_flags;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use tailwater_client::block_on;
-use tailwater_client::security::{Acl, NamePattern, Operation, Permission, ResourceType};
+use tailwater_client::security::{
+    Acl, MQTT_RULE_PREFIX, NamePattern, Operation, Permission, ResourceType,
+};
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::table::Column;
 use tailwater_terminal::{Usage, notice};
@@ -57,10 +60,11 @@ pub(crate) struct Entry {
     /// User name, User:* for all users, or Role:NAME
     #[arg(value_name = "PRINCIPAL")]
     principal_name: String,
-    /// Comma-separated operations: read, write, create, delete, alter, describe, all, ...
+    /// Comma-separated operations: read, write, create, delete, alter, describe, all, ... For MQTT,
+    /// publish and subscribe
     operations: String,
-    /// Resource: topic:orders, topic:orders-*, group:*, cluster, transactional-id:NAME, or
-    /// user:User:NAME for delegation tokens
+    /// Resource: topic:orders, topic:orders-*, group:*, cluster, transactional-id:NAME,
+    /// user:User:NAME for delegation tokens, or an MQTT topic filter such as mqtt:devices/%u/#
     resource: String,
     /// Client IP address that the ACLs apply to
     #[arg(long, default_value = "*")]
@@ -125,8 +129,15 @@ fn normalize(word: &str) -> String {
     word.trim().to_uppercase().replace(['-', '_'], "")
 }
 
-/// Parses the name of an operation, in any case.
+/// Parses the name of an operation, in any case. `publish` and `subscribe` are MQTT's names for
+/// `write` and `read`.
 pub(super) fn operation(word: &str) -> Result<Operation, Usage> {
+    match normalize(word).as_str() {
+        "PUBLISH" => return Ok(Operation::Write),
+        "SUBSCRIBE" => return Ok(Operation::Read),
+        _ => {}
+    }
+
     let all = || Operation::ALL.iter().copied();
     let found = all().find(|operation| normalize(operation.name()) == normalize(word));
     found.ok_or_else(|| {
@@ -163,6 +174,16 @@ pub(super) fn new_acl(
     }
 }
 
+/// Fails if an ACL is an MQTT rule that the gateway could not apply. Tailwater would reject it too,
+/// but Apache Kafka would store it.
+pub(super) fn check_mqtt_rules(acls: &[Acl]) -> Result<(), Usage> {
+    for acl in acls {
+        acl.check_mqtt_rule()
+            .map_err(|error| Usage(format!("invalid ACL `{}`: {error}", format_acl(acl))))?;
+    }
+    Ok(())
+}
+
 /// Formats an ACL like the arguments of `acls allow`: `allow User:alice read topic:orders`.
 pub(super) fn format_acl(acl: &Acl) -> String {
     let permission = acl.permission.name().to_lowercase();
@@ -180,14 +201,22 @@ pub(super) fn format_acl(acl: &Acl) -> String {
 
 /// Parses a resource such as `topic:orders-*`.
 pub(super) fn resource(text: &str) -> Result<Resource, Usage> {
+    if text.starts_with(MQTT_RULE_PREFIX) {
+        return Ok(Resource {
+            kind: ResourceType::Topic,
+            pattern: NamePattern::Literal,
+            name: text.to_owned(),
+        });
+    }
+
     let (kind, name) = text.split_once(':').unwrap_or((text, ""));
     let found = ResourceType::ALL
         .iter()
         .find(|candidate| normalize(candidate.name()) == normalize(kind));
     let kind = *found.ok_or_else(|| {
         Usage(format!(
-            "invalid resource `{text}`: expected topic:NAME, group:NAME, transactional-id:NAME or \
-             cluster"
+            "invalid resource `{text}`: expected topic:NAME, group:NAME, transactional-id:NAME, \
+             mqtt:FILTER or cluster"
         ))
     })?;
 
@@ -219,11 +248,13 @@ pub(super) fn format_resource(acl: &Acl) -> String {
     match (acl.resource, acl.pattern) {
         (ResourceType::Cluster, _) => kind,
         (_, NamePattern::Prefixed) => format!("{kind}:{}*", acl.name),
+        (_, NamePattern::Literal) if acl.mqtt_filter().is_some() => acl.name.to_string(),
         (_, NamePattern::Literal) => format!("{kind}:{}", acl.name),
     }
 }
 
 fn add(cluster_args: &ClusterArgs, name: &str, acls: &[Acl]) -> anyhow::Result<()> {
+    check_mqtt_rules(acls)?;
     cluster_args.change(name, |target| {
         block_on(target.connect()?.add_acls(acls))?;
         for acl in acls {
@@ -424,6 +455,7 @@ mod tests {
             "topic:*",
             "cluster",
             "transactional-id:t",
+            "mqtt:devices/%u/#",
         ] {
             let Resource {
                 kind: resource,

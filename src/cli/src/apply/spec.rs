@@ -208,7 +208,9 @@ fn parse_acl_entry(entry: &AclEntry) -> Result<Vec<Acl>, Usage> {
             Pattern::Literal => NamePattern::Literal,
             Pattern::Prefixed => NamePattern::Prefixed,
         };
-        if let Some((_, name)) = entry.resource.split_once(':') {
+        if let Some((kind, name)) = entry.resource.split_once(':')
+            && kind != "mqtt"
+        {
             name.clone_into(&mut resource.name);
         }
     }
@@ -235,6 +237,7 @@ fn parse_acl_entry(entry: &AclEntry) -> Result<Vec<Acl>, Usage> {
             ));
         }
     }
+    acls::check_mqtt_rules(&all)?;
     Ok(all)
 }
 

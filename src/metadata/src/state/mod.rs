@@ -404,6 +404,7 @@ impl MetadataState {
         }
 
         from.finish()?;
+        state.image.reset_access_history();
         Ok(state)
     }
 

@@ -9,7 +9,9 @@ use std::path::Path;
 use std::{fs, io};
 
 use tailwater_security::tls::Secret;
-use tailwater_security::{Acl, NamePattern, Operation, Permission, ResourceType, Token, base64};
+use tailwater_security::{
+    Acl, CLUSTER_NAME, NamePattern, Operation, Permission, ResourceType, Token, base64,
+};
 use tailwater_server::FirstUser;
 use tailwater_settings::{Settings, Source};
 
@@ -36,7 +38,7 @@ struct Grant<'a> {
 
 /// What each service may do. The MQTT gateway also gets the Kafka topics in `services-routes`,
 /// which maps MQTT topics to Kafka topics.
-const GRANTS: [Grant<'static>; 7] = [
+const GRANTS: [Grant<'static>; 8] = [
     Grant {
         service: "registry",
         resource: ResourceType::Topic,
@@ -78,6 +80,13 @@ const GRANTS: [Grant<'static>; 7] = [
         resource: ResourceType::Group,
         name: MQTT_PREFIX,
         operations: &[Operation::Read, Operation::Delete, Operation::AlterConfigs],
+    },
+    // The gateway reads the MQTT rules, which are ACLs.
+    Grant {
+        service: "mqtt",
+        resource: ResourceType::Cluster,
+        name: CLUSTER_NAME,
+        operations: &[Operation::Describe],
     },
 ];
 

@@ -24,6 +24,17 @@ pub fn distinguished_name(certificate: &[u8]) -> Option<String> {
     format_name(parse_certificate(certificate)?.subject().as_raw())
 }
 
+/// Returns the common name (CN) in the subject of a DER certificate. Returns `None` unless the
+/// subject has exactly one, in UTF-8 or a subset of it.
+pub fn common_name(certificate: &[u8]) -> Option<String> {
+    let certificate = parse_certificate(certificate)?;
+    let names = Vec::from_iter(certificate.subject().iter_common_name());
+    let [name] = names[..] else {
+        return None;
+    };
+    name.as_str().ok().map(str::to_owned)
+}
+
 /// Formats a name's relative distinguished names (RDNs), last first. An RDN with several attributes
 /// joins them with `+`.
 fn format_name(name: &[u8]) -> Option<String> {

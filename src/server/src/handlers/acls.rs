@@ -13,11 +13,12 @@ use tailwater_metadata::error_code::{
     CLUSTER_AUTHORIZATION_FAILED, INVALID_REQUEST, NONE, SECURITY_DISABLED,
 };
 use tailwater_security::{
-    Acl, AclFilter, Filter, NamePattern, Numbered, Operation, PatternFilter, Permission,
-    ResourceType,
+    Acl, AclFilter, Filter, MqttRuleError, NamePattern, Numbered, Operation, PatternFilter,
+    Permission, ResourceType,
 };
 use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::Response;
+use tailwater_wire::access_changes::with_roles;
 use tailwater_wire::messages::create_acls_request::AclCreation;
 use tailwater_wire::messages::create_acls_response::AclCreationResult;
 use tailwater_wire::messages::delete_acls_request::DeleteAclsFilter;
@@ -105,6 +106,7 @@ pub(crate) async fn describe(
     };
 
     let mut resources: BTreeMap<_, Vec<AclDescription>> = BTreeMap::new();
+    let mut has_mqtt_role = false;
     let image = shard.broker.image();
     let mut work = YieldBudget::default();
     for acl in image.security().acls.iter() {
@@ -112,6 +114,7 @@ pub(crate) async fn describe(
         if !filter.matches(&acl) {
             continue;
         }
+        has_mqtt_role |= acl.mqtt_filter().is_some() && acl.principal.starts_with("Role:");
         let described = AclDescription::default()
             .with_principal(text(&*acl.principal))
             .with_host(text(&*acl.host))
@@ -130,9 +133,14 @@ pub(crate) async fn describe(
                 .with_resource_name(text(&*name))
                 .with_acls(acls)
         });
-    Response::DescribeAcls(
-        DescribeAclsResponse::default().with_resources(resources.collect_yielding().await),
-    )
+    let mut response =
+        DescribeAclsResponse::default().with_resources(resources.collect_yielding().await);
+
+    // The MQTT gateway applies its rules itself, so it needs the members of their roles.
+    if has_mqtt_role && let Some(rules) = &image.settings().access {
+        response = with_roles(response, &rules.roles);
+    }
+    Response::DescribeAcls(response)
 }
 
 /// Parses an ACL filter. Returns `None` for values that Kafka does not define.
@@ -209,6 +217,8 @@ enum InvalidAcl {
          from the principal name)"
     )]
     Principal(String),
+    #[error(transparent)]
+    MqttRule(#[from] MqttRuleError),
 }
 
 /// Returns Kafka's name for a code that is not valid in an ACL.
@@ -247,7 +257,7 @@ fn read_acl(creation: &AclCreation) -> Result<Acl, InvalidAcl> {
         return Err(InvalidAcl::Principal(creation.principal.to_string()));
     }
 
-    Ok(Acl {
+    let acl = Acl {
         resource,
         pattern,
         operation,
@@ -255,7 +265,9 @@ fn read_acl(creation: &AclCreation) -> Result<Acl, InvalidAcl> {
         name: Arc::from(&*creation.resource_name),
         principal: Arc::from(&*creation.principal),
         host: Arc::from(&*creation.host),
-    })
+    };
+    acl.check_mqtt_rule()?;
+    Ok(acl)
 }
 
 /// Handles DeleteAcls: deletes the ACLs that match each valid filter, and returns them by filter.

@@ -2,8 +2,9 @@
 //! KIP-584).
 //!
 //! The response depends on the listener: other nodes of the cluster see only the few APIs that they
-//! use. The handler also records the client's software name for telemetry, and reads a private
-//! tagged field with which a proxying service names the address of its own client.
+//! use. The handler also records the client's software name for telemetry, and reads the
+//! private tagged fields with which a service names the address of its own client, or asks whose
+//! credentials and ACLs have changed.
 //!
 //! An address can pass to another broker, or to another cluster, while a client still has it in its
 //! metadata. A client may therefore name the broker that it expects, and is told to start again
@@ -22,6 +23,7 @@ use tailwater_wire::{ApiKey, Encoded, RequestHeader, Response, StrBytes, api_ver
 use super::telemetry::subscriptions;
 use crate::request::RequestContext;
 use crate::request::api_table::PEER_APIS;
+use crate::security::access_changes::{changes_after, identity};
 use crate::shard::Shard;
 
 /// The first version whose response includes features.
@@ -82,17 +84,30 @@ pub(crate) fn handle(
     // A service that makes requests for its own clients may name such a client's address. From now
     // on, the ACLs must allow a request from both that address and the connection's address. The
     // response lists the hosts that the principal's ACLs name.
+    // Only an authenticated client may learn those hosts, or anything below. Metadata stands for
+    // any API that needs authentication.
+    let session = &context.session;
+    let is_authenticated = || session.sasl.admit(ApiKey::Metadata).is_ok();
     if let Some(client) = request.forwarded_for {
         let hosts = context.authorizer(shard).forward_for(client);
-        // Only an authenticated client may learn those hosts. Metadata stands for any API that
-        // needs authentication.
-        let is_authenticated = context.session.sasl.admit(ApiKey::Metadata).is_ok();
-        let hosts = if is_authenticated {
+        let hosts = if is_authenticated() {
             hosts
         } else {
             AclHosts::Any
         };
         response = hosts.add_to(response);
+    }
+    if (request.wants_identity || request.forwarded_for.is_some()) && is_authenticated() {
+        let authenticated_at = session.sasl.started_at_version.get();
+        let identity = identity(&image, &session.access.principal(), authenticated_at);
+        response = identity.add_to(response);
+    }
+
+    // A service asks for the changes each second, and does not need the APIs again.
+    if let Some(after) = request.access_changes_after
+        && is_authenticated()
+    {
+        response = changes_after(&image, after).add_to(ApiVersionsResponse::default());
     }
     Response::ApiVersions(response)
 }

@@ -119,7 +119,11 @@ fn handshake(
     // closes the connection.
     let (error_code, then_close) = match (sasl, &chosen) {
         (None, _) => (ILLEGAL_SASL_STATE, false),
-        (Some(_), Ok(())) => (NONE, false),
+        (Some(_), Ok(())) => {
+            let version = shard.broker.image().version();
+            context.session.sasl.started_at_version.set(Some(version));
+            (NONE, false)
+        }
         (Some(_), Err(failure)) => {
             report_failure(shard, context, failure);
             (UNSUPPORTED_SASL_MECHANISM, true)

@@ -6,6 +6,7 @@
 //! `tailwater_security`, and the TLS record layer is in `net`.
 
 mod access;
+pub(crate) mod access_changes;
 mod audit;
 mod listener_security;
 mod peer_security;

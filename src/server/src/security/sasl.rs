@@ -170,6 +170,8 @@ pub(crate) struct SaslAuthenticator {
     is_bare: Cell<bool>,
     /// When the client must have re-authenticated, if the session has a limit.
     session_ends: Cell<Option<Instant>>,
+    /// The metadata version at the start of the latest exchange.
+    pub(crate) started_at_version: Cell<Option<u64>>,
 }
 
 impl Attempt {
@@ -195,6 +197,7 @@ impl SaslAuthenticator {
             attempt: RefCell::new(Attempt::new(None)),
             is_bare: Cell::new(false),
             session_ends: Cell::new(None),
+            started_at_version: Cell::new(None),
         }
     }
 

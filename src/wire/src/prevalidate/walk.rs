@@ -11,6 +11,7 @@ use tailwater_codec::kafka::{LengthEncoding, Reader};
 use tailwater_codec::{DecodeError, MalformedReason};
 
 use super::schema::{Array, Schema, Struct};
+use crate::access_changes::{ACCESS_CHANGES_TAG, IDENTITY_TAG, ROLES_TAG};
 use crate::bucket_readers::BUCKET_READERS_TAG;
 use crate::credential_check::CREDENTIAL_CHECK_TAG;
 use crate::forwarding::FORWARDING_TAG;
@@ -20,7 +21,7 @@ use crate::remote_status::REMOTE_STATUS_TAG;
 use crate::token_owner::TOKEN_OWNER_TAG;
 
 /// Tailwater's private tags that a canonical body may keep although no schema lists them.
-const PRIVATE_TAGS: [u16; 7] = [
+const PRIVATE_TAGS: [u16; 10] = [
     BUCKET_READERS_TAG,
     REMOTE_STATUS_TAG,
     TRAFFIC_TAG,
@@ -28,6 +29,9 @@ const PRIVATE_TAGS: [u16; 7] = [
     TOKEN_OWNER_TAG,
     FORWARDING_TAG,
     CREDENTIAL_CHECK_TAG,
+    IDENTITY_TAG,
+    ACCESS_CHANGES_TAG,
+    ROLES_TAG,
 ];
 
 /// The memory charged for a private field, which `kafka-protocol` keeps in a node of a `BTreeMap`.
