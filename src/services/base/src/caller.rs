@@ -9,15 +9,16 @@
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
-use tailwater_client::{AclHosts, BackgroundProducer, Client, Config, Tokio};
+use tailwater_client::{AclHosts, BackgroundProducer, Client, Config, Subject, Tokio};
 use tailwater_fair_share::Priority;
 use tailwater_security::Operation;
 use tailwater_security::tls::Secret;
 
 use crate::login::Login;
 use crate::logins::{Logins, UNKNOWN_OWNER};
-use crate::{LoginId, PooledClient, ServiceError, limit_key, lock};
+use crate::{AccessWatch, LoginId, PooledClient, ServiceError, limit_key, lock};
 
 /// The authenticated sender of a request, and its access to Kafka. An extension of every request to
 /// a path that is not public.
@@ -53,15 +54,22 @@ impl Caller {
     /// authentication, the key is the caller's address.
     #[must_use]
     pub fn principal(&self) -> String {
-        match self.login.authorization {
-            Some(_) => self.login.principal.clone(),
-            None => limit_key(self.address).to_string(),
+        if self.login.authorization.is_some() || self.login.is_certified {
+            self.login.principal.clone()
+        } else {
+            limit_key(self.address).to_string()
         }
+    }
+
+    /// Returns whether a client certificate has named the caller, who then cannot use Kafka.
+    #[must_use]
+    pub fn is_certified(&self) -> bool {
+        self.login.is_certified
     }
 
     /// Returns whether the caller may use the reserve of a budget. The service itself may, and so
     /// may an *administrator*: a user who could `Alter` the cluster when the credentials were last
-    /// verified, which happens about once a minute.
+    /// verified.
     ///
     /// Without authentication nobody may. All callers then have the same permissions, and a reserve
     /// that is open to all would only let one address take the shares of the others.
@@ -87,8 +95,10 @@ impl Caller {
     /// Nothing closes its idle clients, so use it only with [`Caller::connect`] and the audit log.
     #[must_use]
     pub fn detach(&self) -> Self {
+        let login = self.login.duplicate(self.login.id);
+        *lock(&login.watch) = None;
         Self {
-            login: Arc::new(self.login.duplicate(self.login.id)),
+            login: Arc::new(login),
             ..self.clone()
         }
     }
@@ -137,6 +147,21 @@ impl Caller {
         self.login.check()?;
         let connected = self.login.kafka.connect().await;
         self.login.observe(connected.map_err(Into::into))
+    }
+
+    /// Starts to watch for the changes that could outdate what a `client` from [`Caller::connect`]
+    /// has been told, and for those of the subjects `others`. Returns `None` if the broker does not
+    /// report them, as for a delegation token or with Apache Kafka. The service must then ask again
+    /// periodically.
+    #[must_use]
+    pub fn watch(&self, client: &Client<Tokio>, others: &[Subject]) -> Option<AccessWatch> {
+        self.login.kafka.watch(client, others)
+    }
+
+    /// Returns the time until a bearer token expires, or [`Duration::MAX`].
+    #[must_use]
+    pub fn until_expiry(&self) -> Duration {
+        self.login.until_expiry()
     }
 
     /// Returns the client configuration with the caller's credentials, for a process that works for
@@ -190,9 +215,9 @@ impl Caller {
         self.login.state(create)
     }
 
-    /// Completes when the token has expired, or within a minute after the broker stops accepting
+    /// Completes when the token has expired, or within seconds after the broker stops accepting
     /// the credentials or an ACL first names the caller's address. The client must then
-    /// authenticate again.
+    /// authenticate again. It takes up to a minute where [`Caller::watch`] returns `None`.
     pub async fn revoked(&self) {
         let mut hosts = self.login.kafka.acl_hosts.subscribe();
         let mut revoked = Box::pin(self.login.revoked());

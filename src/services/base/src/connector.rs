@@ -14,11 +14,12 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
-use tailwater_client::{AclHosts, Address, Client, Config, Error, SaslCredentials, Tokio};
+use tailwater_client::{AclHosts, Address, Client, Config, Error, SaslCredentials, Subject, Tokio};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use crate::{ServiceError, lock};
+use crate::access_watch::AccessWatcher;
+use crate::{AccessWatch, ServiceError, lock};
 
 /// Maximum brokers that are remembered besides the bootstrap servers.
 const KNOWN_BROKERS_MAX: usize = 5;
@@ -73,6 +74,8 @@ impl KnownBrokers {
 pub(crate) struct Connector {
     pub(crate) config: Config,
     pub(crate) known: KnownBrokers,
+    /// The service's watcher, which all of its connectors share.
+    watcher: Arc<AccessWatcher>,
     /// The hosts that the user's ACLs name, as reported to the latest connection of any clone of
     /// this connector. It is `None` before the first connection.
     pub(crate) acl_hosts: watch::Sender<Option<Arc<AclHosts>>>,
@@ -83,6 +86,7 @@ impl Connector {
         Self {
             config,
             known: KnownBrokers::default(),
+            watcher: Arc::default(),
             acl_hosts: watch::Sender::new(None),
         }
     }
@@ -95,8 +99,15 @@ impl Connector {
         config.forwarded_for = Some(UNNAMED_HOST);
         Self {
             known: self.known.clone(),
+            watcher: Arc::clone(&self.watcher),
             ..Self::new(config)
         }
+    }
+
+    /// Starts to watch the user of a `client` from this connector, and the subjects `others`.
+    /// Returns `None` if the broker does not report that user's changes.
+    pub(crate) fn watch(&self, client: &Client<Tokio>, others: &[Subject]) -> Option<AccessWatch> {
+        self.watcher.watch(self, client.identity()?, others)
     }
 
     /// Returns the client addresses that must not share this connector, because ACLs name them.

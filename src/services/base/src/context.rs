@@ -26,7 +26,7 @@ use crate::metrics::{Metrics, MetricsFilter};
 use crate::pipeline::Pipeline;
 use crate::readiness::{NotReady, Readiness};
 use crate::server::Transport;
-use crate::socket::{Socket, SocketHandler};
+use crate::socket::{CertifiedName, Socket, SocketHandler};
 use crate::{
     Administrator, AuditLog, Caller, ConnectionLimits, HostCheck, ServiceError, TrustedProxies,
     credentials, lock, server, supported_mechanisms,
@@ -214,6 +214,17 @@ impl ServiceContext {
             logins: Arc::clone(&self.logins),
             address,
         })
+    }
+
+    /// Returns the caller that a client certificate names. It has no Kafka credentials, so the
+    /// service must authorize it in another way.
+    #[must_use]
+    pub fn certified_caller(&self, name: &CertifiedName, address: IpAddr) -> Caller {
+        Caller {
+            login: Arc::new(self.logins.certified(&name.0, address)),
+            logins: Arc::clone(&self.logins),
+            address,
+        }
     }
 
     /// Adds an authenticated client of a gateway to `GET /clients`, until the result is dropped.

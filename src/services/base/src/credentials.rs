@@ -21,7 +21,7 @@ use crate::ServiceError;
 pub const BEARER: &str = "OAUTHBEARER";
 /// The supported mechanisms, most preferred first.
 const MECHANISMS: [&str; 4] = ["SCRAM-SHA-512", "SCRAM-SHA-256", "PLAIN", BEARER];
-const USER_BYTES_MAX: usize = 256;
+pub(crate) const USER_BYTES_MAX: usize = 256;
 const SECRET_BYTES_MAX: usize = 16 << 10;
 /// The size of a delegation token's HMAC-SHA-512.
 const TOKEN_HMAC_BYTES: usize = 64;

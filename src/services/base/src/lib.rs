@@ -6,7 +6,8 @@
 //! A request passes `server` (connection limits, TLS) and then `pipeline`, which applies `origin`
 //! (Host and Origin checks, CORS), finds the caller's `login` in `logins`, reads the `body`, and
 //! calls the service's router with a [`Caller`]. A service has no Kafka credentials for its
-//! callers' requests: the broker checks the caller's own.
+//! callers' requests: the broker checks the caller's own. `access_watch` finds the logins that the
+//! broker must check again.
 //!
 //! Each principal gets a `share` of the `connections`, the `memory`, the threads of `workers`, and
 //! every other [`Quota`] and [`Budget`].
@@ -41,6 +42,7 @@
 //! # Ok(()) }
 //! ```
 
+mod access_watch;
 mod attempts;
 mod audit;
 mod body;
@@ -79,6 +81,7 @@ mod workers;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+pub use access_watch::{AccessWatch, Outdated};
 pub use attempts::{SignInAttempts, SignInSource};
 pub use audit::AuditLog;
 pub use budget::{Budget, BudgetPermit, with_permit};
@@ -107,7 +110,7 @@ pub use proxies::TrustedProxies;
 pub use quota::{Quota, QuotaPermit};
 pub use server::{ConnectionLimits, Peer, serve_router};
 pub use share::{Administrator, check_share, fits_outside_reserve};
-pub use socket::{ClientStream, Socket};
+pub use socket::{CertifiedName, ClientStream, Socket};
 pub use state_budget::StateKind;
 pub use state_topic::{create_state_topic, missing_topic_permission};
 pub use tailwater_fair_share::{Priority, Usage};

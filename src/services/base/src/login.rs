@@ -2,8 +2,10 @@
 //! requests with the same credentials share one [`Login`], which they reach through `Caller`.
 //!
 //! A broker checks credentials only when a connection opens. [`Login::verify`] therefore opens a
-//! new connection about once a minute while the login is in use. Once the broker rejects the
-//! credentials, the login is *revoked* and stays so.
+//! new connection when the broker has reported a change of the user, and about once a minute while
+//! new requests arrive. A login that is merely held, as by an idle gateway connection, costs
+//! nothing, unless the broker reports no changes. Once the broker rejects the credentials, the
+//! login is *revoked* and stays so.
 
 use std::any::{Any, TypeId};
 use std::collections::HashMap;
@@ -18,12 +20,16 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::connector::Connector;
 use crate::permissions::Permissions;
 use crate::pool::ClientPool;
-use crate::{Administrator, Budget, ServiceError, lock, now_ms};
+use crate::{AccessWatch, Administrator, Budget, BudgetPermit, ServiceError, lock, now_ms};
 
 /// One permit for each Kafka client that the logins of this process are using.
 static CLIENTS_IN_USE: LazyLock<Budget> = LazyLock::new(|| Budget::new(512));
+/// One permit for each verification that a reported change has caused. A change can concern all
+/// logins at once.
+static VERIFICATIONS: LazyLock<Budget> = LazyLock::new(|| Budget::new(32));
 
-/// The interval between verifications, and so the time for which an old password keeps working.
+/// The interval between verifications, and so the time for which an old password keeps working if
+/// the broker does not report changes.
 pub(crate) const VERIFY_INTERVAL: Duration = Duration::from_secs(55);
 /// The time for which a failure to reach the broker is reported without a new attempt.
 const VERIFY_BACKOFF: Duration = Duration::from_secs(1);
@@ -53,6 +59,8 @@ pub(crate) struct Login {
     pub(crate) principal: String,
     /// The `Authorization` header with the credentials, or `None` for the anonymous login.
     pub(crate) authorization: Option<Secret>,
+    /// Whether a client certificate has named the user. The login then has no Kafka credentials.
+    pub(crate) is_certified: bool,
     /// The client configuration, with the credentials.
     pub(crate) kafka: Connector,
     /// The Unix time at which a bearer token expires.
@@ -64,6 +72,8 @@ pub(crate) struct Login {
     verify_interval: Duration,
     /// When the broker last accepted the credentials.
     verified: Mutex<Instant>,
+    /// The changes since a verification, if the broker reports them.
+    pub(crate) watch: Mutex<Option<Arc<AccessWatch>>>,
     /// The last failed verification, with its time. The lock is held during a verification.
     verifying: tokio::sync::Mutex<Option<(Instant, ServiceError)>>,
     is_revoked: watch::Sender<bool>,
@@ -84,6 +94,7 @@ impl Login {
             principal: name.clone(),
             name,
             authorization: None,
+            is_certified: false,
             kafka,
             expires_ms: None,
             clients: ClientPool::new(&CLIENTS_IN_USE),
@@ -91,6 +102,7 @@ impl Login {
             administrator: Mutex::default(),
             verify_interval,
             verified: Mutex::new(Instant::now()),
+            watch: Mutex::default(),
             verifying: tokio::sync::Mutex::default(),
             is_revoked: watch::Sender::new(false),
             producer: tokio::sync::Mutex::default(),
@@ -105,19 +117,25 @@ impl Login {
         Self {
             principal: self.principal.clone(),
             authorization: self.authorization.clone(),
+            is_certified: self.is_certified,
             expires_ms: self.expires_ms,
             administrator: Mutex::new(lock(&self.administrator).clone()),
             verified: Mutex::new(*lock(&self.verified)),
+            watch: Mutex::new(lock(&self.watch).clone()),
             ..Self::new(id, name, kafka, self.verify_interval)
         }
     }
 
-    fn until_expiry(&self) -> Duration {
+    pub(crate) fn until_expiry(&self) -> Duration {
         let remaining = |at: u64| Duration::from_millis(at.saturating_sub(now_ms()));
         self.expires_ms.map_or(Duration::MAX, remaining)
     }
 
     fn until_verification(&self) -> Duration {
+        let watch = lock(&self.watch).clone();
+        if watch.is_some_and(|watch| watch.outdated().login) {
+            return Duration::ZERO;
+        }
         self.verify_interval
             .saturating_sub(lock(&self.verified).elapsed())
     }
@@ -164,7 +182,7 @@ impl Login {
 
         let mut connected = self.kafka.connect().await;
         if let Ok(client) = &mut connected {
-            self.update_administrator(client).await;
+            self.refresh(client).await;
         }
 
         let verified = self.observe(connected.map(drop).map_err(ServiceError::unverified));
@@ -175,17 +193,37 @@ impl Login {
         verified
     }
 
-    /// Asks the broker, through a `client` with these credentials, whether the user is an
-    /// administrator. Without a response, nothing changes.
-    pub(crate) async fn update_administrator(&self, client: &mut Client<Tokio>) {
+    /// Renews what is known about the user, through a new `client` with these credentials: whether
+    /// the user is an administrator, and the watch for later changes.
+    pub(crate) async fn refresh(&self, client: &mut Client<Tokio>) {
         if self.authorization.is_none() {
             return;
         }
 
+        let watch = self.kafka.watch(client, &[]).map(Arc::new);
         if let Some(is_administrator) = Administrator::is_user_of(client).await {
             *lock(&self.administrator) =
                 is_administrator.then(|| Administrator::new(&self.principal));
         }
+
+        // Keep a watch that is current, because the watcher may be using its credentials.
+        let mut current = lock(&self.watch);
+        if current.as_ref().is_none_or(|watch| watch.outdated().login) {
+            *current = watch;
+        }
+    }
+
+    /// Waits until a login without requests must be verified, and for its turn after a change.
+    async fn verification_due(&self) -> Option<BudgetPermit> {
+        let watch = lock(&self.watch).clone();
+        let Some(watch) = watch else {
+            sleep(self.until_verification()).await;
+            return None;
+        };
+
+        let outdated = watch.wait_for(|outdated| outdated.login).await;
+        let owner = outdated.queue_owner(&self.principal);
+        Some(VERIFICATIONS.acquire(owner, 1).await)
     }
 
     /// Completes when the credentials are no longer valid. An unreachable broker revokes nothing.
@@ -194,12 +232,12 @@ impl Login {
             return std::future::pending().await;
         }
 
-        // Verify at each interval. Wake early if the token expires, or another request sees a
+        // Verify whenever that is due. Wake early if the token expires, or another request sees a
         // rejection.
         let mut is_revoked = self.is_revoked.subscribe();
         while self.check().is_ok() {
             let verified = async {
-                sleep(self.until_verification()).await;
+                let _turn = self.verification_due().await;
 
                 // `Unverified` means that the broker was unreachable. Pause, so that the loop does
                 // not spin.

@@ -195,6 +195,18 @@ impl Logins {
         self.at_address(login, address)
     }
 
+    /// Returns a login without Kafka credentials for the user that a client certificate names.
+    pub(crate) fn certified(&self, name: &str, address: IpAddr) -> Login {
+        self.audit.authentication(&self.actor(name, address), "SSL");
+
+        // No other hashed input begins with 254.
+        let id = self.id_of(&[&[u8::MAX - 1], name.as_bytes()]);
+        let kafka = self.kafka.clone();
+        let mut login = Login::new(id, name.to_owned(), kafka, self.verify_interval);
+        login.is_certified = true;
+        login
+    }
+
     /// Returns `shared`, or a separate login for `address` if an ACL names that address. All other
     /// addresses have the same permissions, so they use one login and can share its fetches.
     fn at_address(&self, shared: Arc<Login>, address: IpAddr) -> Result<Arc<Login>, ServiceError> {
@@ -354,7 +366,7 @@ impl Logins {
                     if is_token {
                         login.principal = client.token_owner().unwrap_or(UNKNOWN_OWNER).to_owned();
                     }
-                    login.update_administrator(&mut client).await;
+                    login.refresh(&mut client).await;
                     return Ok(login);
                 }
                 // The user may have a credential for the next mechanism.

@@ -31,7 +31,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use crate::TrustedProxies;
-use crate::socket::{ClientStream, Socket, SocketHandler};
+use crate::socket::{CertifiedName, ClientStream, Socket, SocketHandler};
 use crate::timed_stream::TimedStream;
 use crate::{ConnectionPermit, ConnectionTable};
 
@@ -182,9 +182,14 @@ fn enable_keepalive(stream: &TcpStream) -> rustix::io::Result<()> {
 }
 
 async fn handshake(tls: TlsAcceptor, stream: TimedStream) -> std::io::Result<ClientStream> {
-    timeout(HANDSHAKE_TIMEOUT, tls.accept(stream))
-        .await?
-        .map(ClientStream::new)
+    let stream = timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await??;
+    let (_, session) = stream.get_ref();
+    let certificate = session.peer_certificates().and_then(|chain| chain.first());
+    let certified_name = certificate.and_then(|certificate| CertifiedName::of(certificate));
+
+    let mut stream = ClientStream::new(stream);
+    stream.certified_name = certified_name;
+    Ok(stream)
 }
 
 struct Connection {
@@ -264,6 +269,7 @@ impl Connection {
             mut stopping,
         } = self;
 
+        let certified_name = stream.certified_name.clone();
         let request_started = Notify::new();
         let service = service_fn(|mut request: Request<Incoming>| {
             request_started.notify_one();
@@ -278,6 +284,9 @@ impl Connection {
             }
             request.extensions_mut().insert(Peer(client));
             request.extensions_mut().insert(permit.clone());
+            if let Some(name) = &certified_name {
+                request.extensions_mut().insert(name.clone());
+            }
 
             // A handler assigns the connection to its user. It stays so until the response is
             // ready, and for a streamed response or an upgrade.

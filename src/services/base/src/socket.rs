@@ -11,9 +11,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_util::future::BoxFuture;
+use tailwater_security::tls::common_name;
+use tailwater_security::{Principal, escape};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
 use crate::ConnectionPermit;
+use crate::credentials::USER_BYTES_MAX;
 
 const HTTP_PREFIXES: [&[u8]; 2] = [b"GET /", b"DELETE /"];
 
@@ -31,6 +34,22 @@ pub struct Socket {
     pub permit: ConnectionPermit,
 }
 
+/// The user name in a client certificate that the listener has verified: the subject's common name.
+/// An extension of the requests on such a connection.
+#[derive(Debug, Clone)]
+pub struct CertifiedName(pub(crate) Arc<str>);
+
+impl CertifiedName {
+    /// Returns `None` unless the DER certificate has one common name, which could be a user's.
+    pub(crate) fn of(certificate: &[u8]) -> Option<Self> {
+        let name = common_name(certificate)?;
+        let is_valid = name.len() <= USER_BYTES_MAX
+            && !name.chars().any(escape::is_unsafe)
+            && Principal::user(&name).is_some_and(|principal| !principal.is_anonymous());
+        is_valid.then(|| Self(name.into()))
+    }
+}
+
 trait Duplex: AsyncRead + AsyncWrite + Send + Sync {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Sync> Duplex for T {}
@@ -41,6 +60,8 @@ pub struct ClientStream {
     inner: Pin<Box<dyn Duplex>>,
     /// The bytes that were read to find the protocol.
     peeked: Vec<u8>,
+    /// The user that the client's certificate names, if the listener accepts certificates.
+    pub certified_name: Option<CertifiedName>,
 }
 
 impl ClientStream {
@@ -48,6 +69,7 @@ impl ClientStream {
         Self {
             inner: Box::pin(inner),
             peeked: Vec::new(),
+            certified_name: None,
         }
     }
 

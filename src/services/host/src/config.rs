@@ -57,6 +57,8 @@ pub struct Peers {
 pub(crate) struct Endpoint {
     /// The PEM files of the certificate chain and the private key, for HTTPS.
     pub(crate) certificate: Option<(PathBuf, PathBuf)>,
+    /// The PEM file of the CAs whose client certificates name users.
+    pub(crate) client_ca: Option<PathBuf>,
     pub(crate) sasl_mechanisms: Vec<String>,
     pub(crate) host_names: Vec<String>,
     pub(crate) trusted_proxies: Vec<String>,
@@ -118,8 +120,11 @@ impl Endpoint {
             chain: Keystore::file(chain),
             key: Keystore::file(key),
             key_password: None,
-            trust: None,
-            client_auth: ClientAuth::None,
+            trust: self.client_ca.as_ref().map(Keystore::file),
+            client_auth: match self.client_ca {
+                Some(_) => ClientAuth::Requested,
+                None => ClientAuth::None,
+            },
             versions: Vec::new(),
             ciphers: Vec::new(),
         });

@@ -41,6 +41,7 @@ pub trait Service: Sync {
     /// - `NAME`: the address of the listener, with a default.
     /// - `NAME-origins`: the origins for CORS.
     /// - `NAME-client-config`: the file with the service's own Kafka credentials.
+    /// - `NAME-client-ca`: the CAs of the client certificates that the listener asks for.
     /// - `NAME-tls-cert`, `NAME-tls-key`, `NAME-allow-insecure` and `NAME-hosts`, all or none: they
     ///   replace the keys that begin with `services-`.
     fn keys(&self) -> &'static [Key];

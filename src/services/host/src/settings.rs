@@ -67,10 +67,26 @@ pub(crate) fn validate(
 
     let settings = context.settings;
     let prefix = key_prefix(service);
-    let endpoint = endpoint(service.name(), prefix, settings, security)?;
+    let mut endpoint = endpoint(service.name(), prefix, settings, security)?;
     // Load the certificate and, below, the credentials only as a check. A file that the child could
     // not load then fails the startup.
     endpoint.load_tls(prefix)?;
+    if let Some(key) = declared_key(service, "client-ca")
+        && let Some(file) = settings.path(&key)
+    {
+        endpoint.client_ca = Some(file);
+        let reason = match endpoint.load_tls(prefix) {
+            Ok(Some(_)) => None,
+            Ok(None) => Some(format!(
+                "client certificates need TLS: set --{prefix}-tls-cert"
+            )),
+            Err(HostError::Certificate { error, .. }) => Some(error.to_string()),
+            Err(error) => return Err(error),
+        };
+        if let Some(reason) = reason {
+            return Err(settings.reject(&key, reason).into());
+        }
+    }
 
     let origins = declared_key(service, "origins").map(|key| origins(settings, &key));
     let client_config = declared_key(service, "client-config").and_then(|key| settings.path(&key));
@@ -146,6 +162,7 @@ pub(crate) fn endpoint(
 
     Ok(Endpoint {
         certificate,
+        client_ca: None,
         sasl_mechanisms: offered_mechanisms(security, allows_insecure, prefix)?,
         host_names: host_names(settings, &format!("{prefix}-hosts"))?,
         trusted_proxies: list(
