@@ -52,6 +52,7 @@ def pytest_addoption(parser):
     parser.addoption(
         "--records", type=int, help="commands, exactly_once, mirroring: the number of records in the large tests"
     )
+    parser.addoption("--devices", type=int, default=100, help="gateways: the size of the MQTT fleet")
     parser.addoption("--kills", type=int, default=10, help="exactly_once: the number of kills in each test")
     parser.addoption("--screenshots", type=Path, metavar="DIR", help="console: save every page in both themes")
     parser.addoption(

@@ -285,21 +285,33 @@ def decode(data, version):
 
 
 class Client:
-    """A connection to an `mqtt`, `mqtts`, `ws` or `wss` URL, on which nothing has been sent. `http` and `https` mean the first two."""
+    """A connection to an `mqtt`, `mqtts`, `ws` or `wss` URL, on which nothing has been sent. `http` and `https` mean the first two.
 
-    def __init__(self, url, version=5, ca=None, timeout_s=60):
+    `ca` is a file, or for `mqtts` also an `SSLContext`. `identity` has the paths of a client certificate and its key.
+    `source` is the client's own address.
+    """
+
+    def __init__(self, url, version=5, ca=None, timeout_s=60, identity=None, source=None):
         parts = urllib.parse.urlsplit(url)
         self.version, self.encode, self.timeout_s = version, Encoder(version), timeout_s
         self.ids = (number % 65535 + 1 for number in itertools.count())
         self.buffer, self.pending = b"", []  # undecoded bytes, and packets that `expect` has skipped
         self.client_id, self.requested, self.connack, self.websocket = None, {}, None, None
-        self.socket = socket.create_connection((parts.hostname, parts.port), timeout_s)
+        self.socket = socket.create_connection((parts.hostname, parts.port), timeout_s, source and (source, 0))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
         self.resources = contextlib.ExitStack()
+        tls = None
+        if parts.scheme == "wss":
+            tls = threaded_client_tls(ca)
+        elif parts.scheme in ("mqtts", "https"):
+            tls = ca if isinstance(ca, ssl.SSLContext) else ssl.create_default_context(cafile=ca)
+        if identity:
+            tls.load_cert_chain(*identity)
+
         if parts.scheme in ("ws", "wss"):
             options = {
                 "sock": self.socket,
-                "ssl": threaded_client_tls(ca) if parts.scheme == "wss" else None,
+                "ssl": tls,
                 "subprotocols": ["mqtt"],
                 "max_size": None,
                 "open_timeout": timeout_s,
@@ -308,8 +320,7 @@ class Client:
             self.websocket = self.resources.enter_context(
                 websockets.sync.client.connect(f"{parts.scheme}://{parts.netloc}/mqtt", **options)
             )
-        elif parts.scheme in ("mqtts", "https"):
-            tls = ssl.create_default_context(cafile=ca)
+        elif tls:
             self.socket = tls.wrap_socket(self.socket, server_hostname=parts.hostname)
 
     def __enter__(self):

@@ -78,7 +78,7 @@ def secure_server(implementation, deploy, work_dir):
     else:
         with deploy("mqtt", Standalone) as broker:
             broker.enable_acls().start().topic(name="messages")
-            user, (ca, key) = broker.user("device", "topic:messages=read,write"), self_signed_certificate(broker.work)
+            user, (ca, key) = broker.user("device", "mqtt:allowed/#=all"), self_signed_certificate(broker.work)
             flags = [
                 "--services-tls-cert",
                 ca,
@@ -86,8 +86,6 @@ def secure_server(implementation, deploy, work_dir):
                 key,
                 "--mqtt-client-config",
                 broker.properties(broker.root),
-                "--mqtt-prefixes",
-                "device=allowed/",
             ]
             yield SimpleNamespace(
                 urls=gateway_urls(ServicesProcess(broker, ["mqtt"], *flags, ca=ca).start(), "mqtts", "wss"),

@@ -123,8 +123,6 @@ def test_new_acl_ends_only_the_subscriptions_of_its_host(broker, services, clean
     assert all(next(it).position for it in streams) and all(it.subscribe("late") == [0] for it in devices)
     assert metric(services, "grpc", "shared_fetches", user) == 1
     add_acl(broker, "deny", user, "read", NAMED)
-    # A read opens a connection, which saves waiting for the periodic one.
-    Grpc(services, user)("Read", topic="messages")
     assert closing_reason(devices[0]) == NOT_AUTHORIZED
     with grpc_fails("UNAUTHENTICATED"):
         list(streams[0])
@@ -178,6 +176,7 @@ def test_mqtt_is_ready_only_if_it_can_store_sessions(deploy):
             ("*=read,", "*="),
             ("delete,", ""),
             (",alter-configs", ""),
+            ("cluster=describe", "cluster=describe-configs"),
             *(("messages=create,read,write", f"messages={it}") for it in ("read,write", "create,read", "create,write")),
         ]:
             assert first_status(broker.user(unique("user"), *(it.replace(old, new) for it in GRANTS["mqtt"]))) == 503, (

@@ -35,7 +35,6 @@ def gateway(broker):
         "--mqtt-client-config",
         own,
         "--services-routes=secret/#=secrets,#=messages",
-        "--mqtt-prefixes=lamp=devices/%u/",
     ]
     return Gateway(
         broker,
@@ -92,18 +91,7 @@ def test_device_has_only_its_own_acls(broker, gateway, device):
     root.publish("secret/a", b"end", 1)
     assert payloads_before(root, b"end") == [b"original"]
     assert [record.value() for record in broker.consume("secrets")] == [b"original", b"end"]
-    wait_for_audit(broker, "device", "secrets")
-
-
-def test_device_is_confined_to_its_prefix(broker, gateway):
-    lamp = broker.user("lamp", "topic:*=read,write", "group:*=read")
-    client, outside = gateway.connect(user=lamp), ["devices/lamp2/a", "devices/lamp", "/devices/lamp/a"]
-    assert {client.publish(name, qos=1).reason for name in outside} == {NOT_AUTHORIZED}
-    assert set(client.subscribe(*outside, "#", "devices/+/a", "$share/devices/lamp/a")) == {NOT_AUTHORIZED}
-    assert gateway.open().connect(user=lamp, will=will(outside[0])).reason == NOT_AUTHORIZED
-    assert client.subscribe("devices/lamp/#") == [0]
-    client.publish("devices/lamp/a", b"on")
-    assert client.message().payload == b"on"
+    wait_for_audit(broker, "device", "secret/a")
 
 
 def test_stolen_client_id_gets_nothing(broker, gateway, device):
@@ -163,7 +151,7 @@ def test_rejected_publish_is_logged_but_not_each_time(broker, gateway):
         (client := gateway.connect("noisy-1", version=4, user=user)).publish("secret/logged")
         assert client.until_closed() == []
     lines = broker.wait("it is logged", lambda: [it for it in gateway.log.read_text().splitlines() if "noisy-1" in it])
-    assert len(lines) < 10 and "secret/logged" in lines[0] and "requires Write" in lines[0]
+    assert len(lines) < 10 and "secret/logged" in lines[0] and "or Write on" in lines[0]
 
 
 def test_user_at_its_memory_share_leaves_room_for_another(broker, device):
@@ -206,7 +194,6 @@ def test_rate_limit_covers_all_connections_of_a_user(broker, gateway, device):
     assert slow.metric("throttled_packets_total") >= 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["read topic:messages", "write topic:messages", "read group:*", "password"])
 def test_revocation_closes_the_connection(broker, gateway, lost):
     user = broker.user(name := unique("user"), "topic:messages=read,write", "group:tailwater-mqtt.g.*=read")
@@ -217,9 +204,9 @@ def test_revocation_closes_the_connection(broker, gateway, lost):
     client = gateway.subscriber("$share/g/revoked" if "group" in lost else "revoked", **options)
     broker.cli.run(*(["users", "remove", name, "-y"] if lost == "password" else ["acls", "deny", name, *lost.split()]))
     assert closing_reason(client) == NOT_AUTHORIZED
-    assert gateway.open().connect(client.client_id, **options).reason == (
-        BAD_CREDENTIALS if lost == "password" else NOT_AUTHORIZED
-    )
+    # A session resumes with its forbidden subscription suspended, but not with a forbidden will.
+    expected = {"password": BAD_CREDENTIALS, "write": NOT_AUTHORIZED, "read": 0}[lost.split()[0]]
+    assert gateway.open().connect(client.client_id, **options).reason == expected
     watcher.publish(name, b"end", 1)
     assert payloads_before(watcher, b"end") == [b"will"] * lost.startswith("read")
 

@@ -28,11 +28,12 @@ class AuthenticationFailed(Exception):
 
 @dataclass
 class Login:
-    """SCRAM-SHA-512 credentials: a user's, or a delegation token's ID and HMAC."""
+    """SCRAM credentials: a user's, or a delegation token's ID and HMAC."""
 
     name: str
     password: str
     is_token: bool = False
+    hash: str = "sha512"
 
     def authenticate(self, connection):
         def exchange(message):
@@ -41,13 +42,13 @@ class Login:
                 raise AuthenticationFailed(response["error_message"])
             return response["auth_bytes"].decode()
 
-        connection.call(17, 1, {"mechanism": "SCRAM-SHA-512"})
+        connection.call(17, 1, {"mechanism": f"SCRAM-SHA-{self.hash[3:]}"})
         first = f"n={self.name},r={os.urandom(12).hex()}" + ",tokenauth=true" * self.is_token
         challenge = exchange(f"n,,{first}")
         fields = dict(field.split("=", 1) for field in challenge.split(","))
-        salted = hashlib.pbkdf2_hmac("sha512", self.password.encode(), base64.b64decode(fields["s"]), int(fields["i"]))
-        key, final = hmac.digest(salted, b"Client Key", "sha512"), f"c=biws,r={fields['r']}"
-        signature = hmac.digest(hashlib.sha512(key).digest(), f"{first},{challenge},{final}".encode(), "sha512")
+        salted = hashlib.pbkdf2_hmac(self.hash, self.password.encode(), base64.b64decode(fields["s"]), int(fields["i"]))
+        key, final = hmac.digest(salted, b"Client Key", self.hash), f"c=biws,r={fields['r']}"
+        signature = hmac.digest(hashlib.new(self.hash, key).digest(), f"{first},{challenge},{final}".encode(), self.hash)
         exchange(f"{final},p={base64.b64encode(bytes(a ^ b for a, b in zip(key, signature))).decode()}")
 
 

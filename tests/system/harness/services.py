@@ -23,6 +23,7 @@ GRANTS = {
         "topic:messages=create,read,write,describe-configs",
         "transactional-id:tailwater-mqtt.*=write",
         "group:tailwater-mqtt.*=read,delete,alter-configs",
+        "cluster=describe",
     ],
 }
 

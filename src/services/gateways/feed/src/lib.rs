@@ -52,7 +52,7 @@ pub use queue::{QueueMember, QueueMetrics};
 pub use queue_gaps::{GapDetector, GapNotice};
 pub use raw::{PartitionRecord, RawFormat};
 pub use render::{Page, Render};
-pub use routes::{RouteError, Routes, is_valid_filter, is_valid_name, matches};
+pub use routes::{RouteError, Routes, covers, is_valid_filter, is_valid_name, matches, overlaps};
 pub use send::{Outcome, Outgoing, send_records};
 pub use subscriber::{BATCH_BYTES, Event, Subscriber};
 pub use subscription::{Start, Subscription};

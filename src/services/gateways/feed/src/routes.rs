@@ -53,13 +53,16 @@ fn matches_levels(filter: &str, name: &str, is_single: fn(&str) -> bool) -> bool
     levels.next().is_none()
 }
 
-/// Returns whether `outer` matches every name that `inner` does.
-fn covers(outer: &str, inner: &str) -> bool {
+/// Returns whether `outer` matches every name that `inner` does. Here a wildcard also matches a `$`
+/// at the start.
+#[must_use]
+pub fn covers(outer: &str, inner: &str) -> bool {
     matches_levels(outer, inner, |level| level != "#")
 }
 
-/// Returns whether some name matches both filters.
-fn overlaps(left: &str, right: &str) -> bool {
+/// Returns whether some name matches both filters. Here a wildcard also matches a `$` at the start.
+#[must_use]
+pub fn overlaps(left: &str, right: &str) -> bool {
     let mut left = left.split('/');
     let mut right = right.split('/');
     loop {

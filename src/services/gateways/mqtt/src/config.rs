@@ -2,14 +2,12 @@
 //!
 //! The settings are validated before the service starts, and are handed to the service as JSON.
 
-use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
-use tailwater_feed::{Routes, is_valid_name};
+use tailwater_feed::Routes;
 use tailwater_settings::{Settings, SettingsError, size};
 
-use crate::error::{MqttError, Result};
 use crate::session::SubscriptionLimits;
 
 /// The highest values of the limits on a session, with which it still fits into one record.
@@ -31,7 +29,6 @@ pub(crate) enum PartitionBy {
 pub(crate) struct MqttConfig {
     /// The text of `--services-routes`, which maps MQTT topic names to Kafka topics.
     pub(crate) routes: String,
-    pub(crate) prefixes: Prefixes,
     pub(crate) packets_per_s: NonZeroU32,
     pub(crate) session_expiry_max_s: u32,
     /// `--mqtt-state-memory`, if it is set.
@@ -52,10 +49,6 @@ enum InvalidValue {
     OutOfRange { ceiling: u16 },
     #[error("expected client or name")]
     NotPartitioning,
-    #[error("`{rule}` is not USER=PREFIX with a final /, such as *=devices/%u/")]
-    MalformedRule { rule: String },
-    #[error("`{user}` has two rules")]
-    DuplicateUser { user: String },
     #[error("expected a size, such as 512MiB")]
     NotSize,
     #[error(
@@ -105,9 +98,6 @@ impl MqttConfig {
             routes: settings
                 .parse("services-routes", routes)?
                 .expect(HAS_DEFAULT),
-            prefixes: settings
-                .parse("mqtt-prefixes", Prefixes::parse)?
-                .unwrap_or_default(),
             packets_per_s: settings
                 .parse("mqtt-rate-limit", positive)?
                 .expect(HAS_DEFAULT),
@@ -123,76 +113,5 @@ impl MqttConfig {
             },
             in_flight_max: limit("mqtt-in-flight", IN_FLIGHT_CEILING)?,
         })
-    }
-}
-
-/// The value of `--mqtt-prefixes`, which confines users to the MQTT topic names with a prefix.
-///
-/// The keys are user names, and `*` stands for all users without a rule. In a prefix, `%u` stands
-/// for the user's name: with `*=devices/%u/`, the user `pump7` may use only `devices/pump7/...`.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Prefixes(BTreeMap<String, String>);
-
-impl Prefixes {
-    fn parse(text: &str) -> Result<Self, InvalidValue> {
-        // A prefix consists of whole levels, and `%u` is its only placeholder.
-        let is_valid = |prefix: &str| {
-            let literal = prefix.replace("%u", "u");
-            prefix.is_empty()
-                || prefix.ends_with('/') && is_valid_name(&literal) && !literal.contains('%')
-        };
-
-        let mut rules = BTreeMap::new();
-        for rule in text.split(',').map(str::trim) {
-            let parts = rule.split_once('=').filter(|(_, prefix)| is_valid(prefix));
-            let (user, prefix) = parts.ok_or_else(|| InvalidValue::MalformedRule {
-                rule: rule.to_owned(),
-            })?;
-            let previous = rules.insert(user.trim().to_owned(), prefix.to_owned());
-            if previous.is_some() {
-                return Err(InvalidValue::DuplicateUser {
-                    user: user.to_owned(),
-                });
-            }
-        }
-        Ok(Self(rules))
-    }
-
-    /// Returns the prefix for all topic names and filters of a user, which is empty if no rule
-    /// applies. Fails if the user's name has a slash or a wildcard, because the prefix could then
-    /// overlap another user's prefix.
-    pub(crate) fn of(&self, user: &str) -> Result<String> {
-        let prefix = self
-            .0
-            .get(user)
-            .or(self.0.get("*"))
-            .map_or("", String::as_str);
-        if prefix.contains("%u") && user.contains(['/', '+', '#']) {
-            Err(MqttError::NotAuthorized(
-                "the user name cannot be part of a topic",
-            ))
-        } else {
-            Ok(prefix.replace("%u", user))
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn prefixes_of_different_users_cannot_overlap() {
-        let prefixes = Prefixes::parse("backend=,*=devices/%u/").unwrap();
-        assert_eq!(prefixes.of("backend").unwrap(), "");
-        assert_eq!(prefixes.of("a").unwrap(), "devices/a/");
-        assert!(
-            ["a/b", "+", "#"]
-                .iter()
-                .all(|user| prefixes.of(user).is_err())
-        );
-        for invalid in ["*=devices/%u", "*=+/%u/", "*=%c/", "a/", "a=,a=b/"] {
-            assert!(Prefixes::parse(invalid).is_err(), "{invalid}");
-        }
     }
 }

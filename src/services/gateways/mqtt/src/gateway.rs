@@ -14,7 +14,7 @@ use tailwater_service::{Caller, ServiceContext};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::access::AccessTable;
+use crate::access::{AccessTable, Rules};
 use crate::config::MqttConfig;
 use crate::error::{MqttError, Result};
 use crate::instance::Instance;
@@ -40,6 +40,7 @@ pub(crate) struct Environment {
     pub(crate) feeds: Arc<Feeds>,
     /// The gateway's own user.
     pub(crate) identity: Caller,
+    pub(crate) rules: Rules,
 }
 
 impl Environment {
@@ -90,13 +91,20 @@ impl Gateway {
         identity: &Config,
     ) -> Result<Arc<Self>, RouteError> {
         let metrics = Metrics::new(context);
+        let identity = context.own_caller(identity);
+        let rules = if context.requires_credentials() {
+            Rules::follow(identity.clone())
+        } else {
+            Rules::none()
+        };
         let environment = Arc::new(Environment {
             context: Arc::clone(context),
             routes: Routes::parse(&config.routes)?,
             config,
             feeds: Feeds::new(Default::default(), metrics.fallback_fetches.clone()),
             metrics,
-            identity: context.own_caller(identity),
+            identity,
+            rules,
         });
         Ok(Arc::new(Self {
             access: AccessTable::new(&environment),

@@ -73,6 +73,29 @@ impl Instance {
             .map_err(|_| MqttError::unavailable("the gateway is restarting"))?
     }
 
+    /// Removes a session's will if the MQTT rules no longer allow it.
+    async fn discard_forbidden_will(&self, claim: &Claim, session: &mut Session) -> Result<()> {
+        let Some(will) = &session.will else {
+            return Ok(());
+        };
+        let Some(authorization) = &will.authorization else {
+            return Ok(());
+        };
+
+        let rules = self.environment.rules.current().await?;
+        let SessionOwner { client_id, user } = split_session_name(claim.name());
+        if !rules.allows_will(authorization, client_id, &will.message.name) {
+            tracing::warn!(
+                client_id,
+                user,
+                "discarded a will that the MQTT rules forbid"
+            );
+            self.environment.metrics.rejected_messages.inc();
+            session.will = None;
+        }
+        Ok(())
+    }
+
     /// Stores a session that has no connection, and publishes its will in the same transaction if
     /// that is due. If the session has expired, deletes it instead and returns `None`.
     pub(crate) async fn settle(
@@ -80,6 +103,7 @@ impl Instance {
         claim: &Arc<Claim>,
         mut session: Session,
     ) -> Result<Option<Session>> {
+        self.discard_forbidden_will(claim, &mut session).await?;
         let Settled { will, has_expired } = session.settle(now_ms());
 
         // A retained will takes its memory from the session along, so the user's total cannot grow.

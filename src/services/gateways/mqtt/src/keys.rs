@@ -11,6 +11,12 @@ pub(crate) const KEYS: &[Key] = &[
         doc: "Address of the MQTT gateway, which `--services mqtt` enables.",
     },
     Key {
+        name: "mqtt-client-ca",
+        shape: "FILE",
+        default: None,
+        doc: "PEM file with the CAs whose client certificates authenticate MQTT clients, as the user in the subject's common name. Only MQTT rules apply to such a user. Clients without a certificate still use passwords. Needs --services-tls-cert.",
+    },
+    Key {
         name: "mqtt-client-config",
         shape: "FILE",
         default: None,
@@ -33,12 +39,6 @@ pub(crate) const KEYS: &[Key] = &[
         shape: "ORIGIN,...",
         default: None,
         doc: "Origins of the web pages that may use MQTT over WebSocket, such as https://app.example, or * for all. Default: none.",
-    },
-    Key {
-        name: "mqtt-prefixes",
-        shape: "USER=PREFIX,...",
-        default: None,
-        doc: "MQTT topic prefixes to which users are confined, such as `backend=,*=devices/%u/`. The user * stands for all that have no rule, and %u for the user's name. Default: no confinement.",
     },
     Key {
         name: "mqtt-partition-by",

@@ -12,7 +12,7 @@
 //! - `delivery` matches each record once against all filters. A client's queue consists of offsets.
 //! - `janitor` takes the claims of dead instances away, publishes delayed wills and deletes what
 //!   has expired.
-//! - `access` applies a client's own ACLs, because records are moved under the gateway's user.
+//! - `access` applies a client's MQTT rules and ACLs, because records are moved under the gateway's user.
 //!
 //! A *name* is an MQTT topic name, and a *topic* is always a Kafka topic.
 //!

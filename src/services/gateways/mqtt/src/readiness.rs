@@ -56,6 +56,7 @@ async fn check(gateway: Arc<Gateway>) -> Result<()> {
         }
         check_transaction_acl(&mut client).await?;
         check_group_acls(&mut client).await?;
+        environment.rules.current().await?;
     }
     for topic in environment.routes.topics() {
         check_not_compacted(&mut client, &topic).await?;

@@ -12,12 +12,15 @@ use axum::response::Response;
 use axum::routing::get;
 use axum::{Extension, Router};
 use serde_json::Value;
-use tailwater_service::{ConnectionPermit, Peer, ServerOptions, ServiceContext, Socket};
+use tailwater_service::{
+    CertifiedName, ConnectionPermit, Peer, ServerOptions, ServiceContext, Socket,
+};
 use tailwater_service_host::{
     BoxFuture, RunContext, Service, UrlSchemes, ValidationContext, ValidationError,
 };
 use tailwater_settings::Key;
 
+use crate::access::Origin;
 use crate::admin::{delete_owner, delete_session, list_owners, list_sessions};
 use crate::codec::PACKET_BYTES_MAX;
 use crate::config::MqttConfig;
@@ -41,8 +44,8 @@ pub struct MqttService;
 /// The reason why the gateway's settings do not suit the Kafka listener that it uses.
 #[derive(Debug, thiserror::Error)]
 enum SetupError {
-    #[error("--mqtt-prefixes needs users, and the services' listener does not use SASL")]
-    PrefixesWithoutSasl,
+    #[error("--mqtt-client-ca needs users, and the services' listener does not use SASL")]
+    CertificatesWithoutSasl,
     #[error(
         "the MQTT gateway needs Kafka credentials of its own: name a client properties file with \
          --mqtt-client-config, or use --secure"
@@ -70,8 +73,8 @@ impl Service for MqttService {
     fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, ValidationError> {
         let settings = context.settings;
         let config = MqttConfig::parse(settings)?;
-        if !context.uses_sasl && settings.is_set("mqtt-prefixes") {
-            return Err(SetupError::PrefixesWithoutSasl.into());
+        if !context.uses_sasl && settings.is_set("mqtt-client-ca") {
+            return Err(SetupError::CertificatesWithoutSasl.into());
         }
 
         if !context.uses_sasl || settings.is_set("mqtt-client-config") {
@@ -106,13 +109,12 @@ impl Service for MqttService {
             // The same port serves MQTT over TCP, through `handler`, and HTTP, through `router`.
             let supervised = Box::pin(Arc::clone(&gateway).supervise(run.shutdown));
             let handler = move |socket: Socket| {
+                let origin = Origin {
+                    address: socket.address,
+                    certified_name: socket.stream.certified_name.clone(),
+                };
                 let transport = Transport::stream(socket.stream);
-                connection::serve(
-                    Arc::clone(&gateway),
-                    transport,
-                    socket.address,
-                    socket.permit,
-                )
+                connection::serve(Arc::clone(&gateway), transport, origin, socket.permit)
             };
             context
                 .serve_protocol(run.listener, router, OPTIONS, handler, supervised)
@@ -127,8 +129,13 @@ async fn upgrade(
     State(gateway): State<Arc<Gateway>>,
     Extension(Peer(address)): Extension<Peer>,
     Extension(permit): Extension<ConnectionPermit>,
+    certified_name: Option<Extension<CertifiedName>>,
     upgrade: WebSocketUpgrade,
 ) -> Response {
+    let origin = Origin {
+        address,
+        certified_name: certified_name.map(|Extension(name)| name),
+    };
     let upgrade = upgrade
         .protocols(["mqtt", "mqttv3.1"])
         .read_buffer_size(2 << 10)
@@ -138,7 +145,7 @@ async fn upgrade(
         .max_message_size(2 * PACKET_BYTES_MAX);
     upgrade.on_upgrade(move |socket| async move {
         let transport = Transport::websocket(socket);
-        let served = connection::serve(gateway, transport, address, permit.clone());
+        let served = connection::serve(gateway, transport, origin, permit.clone());
         permit.serve(Box::pin(served)).await;
     })
 }

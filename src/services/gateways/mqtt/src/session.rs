@@ -33,6 +33,7 @@ use tailwater_security::random_bytes;
 
 pub(crate) use subscription_set::{SubscriptionLimits, SubscriptionSet};
 
+use crate::access::WillAuthorization;
 use crate::error::{MqttError, Result};
 use crate::message::Message;
 use crate::store::RESOURCE_PREFIX;
@@ -287,6 +288,9 @@ pub(crate) struct InFlight {
 pub(crate) struct Will {
     pub(crate) message: Message,
     pub(crate) delay_s: u32,
+    /// What the MQTT rules are applied to again before the will is published. It is `None` if an
+    /// earlier build has stored the will.
+    pub(crate) authorization: Option<WillAuthorization>,
 }
 
 /// The result of [`Session::settle`].

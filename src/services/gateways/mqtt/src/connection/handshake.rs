@@ -8,7 +8,6 @@
 //! A *gap* is a range of records that were deleted before the session had received them. The
 //! CONNACK reports a gap in its Reason String.
 
-use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +23,7 @@ use super::inbound::RECEIVE_MAX;
 use super::outbox::Outbox;
 use super::subscriptions::Subscriptions;
 use super::{Connection, Peer};
-use crate::access::Device;
+use crate::access::{Device, Origin, is_bridge_state};
 use crate::codec::{Decoded, PACKET_BYTES_MAX, Version, will_packet};
 use crate::error::{MqttError, Result};
 use crate::gateway::Gateway;
@@ -59,24 +58,26 @@ pub(super) struct Accepted {
 pub(super) async fn open(
     gateway: Arc<Gateway>,
     mut transport: Transport,
-    address: IpAddr,
+    origin: Origin,
     permit: &ConnectionPermit,
 ) -> Option<Box<Connection>> {
     let mut outbox = Outbox::default();
     let accept = async {
         let read = timeout(CONNECT_TIMEOUT, read_connect(&mut transport, &mut outbox));
         let FirstPacket { connect, bytes } = read.await.map_err(|_| MqttError::KeepAlive)??;
-        let device = Box::pin(authenticate(&gateway, &connect, address, permit)).await?;
+        let client_id = client_id_of(&connect)?;
+        let authenticated = authenticate(&gateway, &connect, &client_id, &origin, permit);
+        let device = Box::pin(authenticated).await?;
         if let Some(until) = device.charge(bytes, Instant::now()) {
             sleep_until(until).await;
         }
-        Box::pin(accept(&gateway, &connect, device, &mut outbox)).await
+        Box::pin(accept(&gateway, &connect, client_id, device, &mut outbox)).await
     };
 
     match accept.await {
         Ok(accepted) => Some(Box::new(Connection::new(transport, outbox, accepted))),
         Err(error) => {
-            tracing::debug!(%address, %error, "MQTT connection rejected");
+            tracing::debug!(address = %origin.address, %error, "MQTT connection rejected");
             _ = outbox.respond(Packet::ConnectAck(Box::new(ConnectAck {
                 reason_code: error.reason(ConnectAckReason::ServerUnavailable),
                 reason_string: Some(error.to_string().into()),
@@ -142,13 +143,17 @@ pub(super) fn window_size(connect: &Connect, in_flight_max: u16) -> u16 {
 async fn authenticate(
     gateway: &Gateway,
     connect: &Connect,
-    address: IpAddr,
+    client_id: &Arc<str>,
+    origin: &Origin,
     permit: &ConnectionPermit,
 ) -> Result<Device> {
     check_authentication_method(connect)?;
     let user = connect.username.as_deref().unwrap_or_default();
     let password = connect.password.as_deref().unwrap_or_default();
-    let device = gateway.access.authenticate(user, password, address).await?;
+    let device = gateway
+        .access
+        .authenticate(user, password, client_id, origin)
+        .await?;
 
     // Count the connection against its user. Exempt it from the listener's idle timeout, because
     // MQTT has its own Keep Alive.
@@ -161,10 +166,10 @@ async fn authenticate(
 async fn accept(
     gateway: &Gateway,
     connect: &Connect,
+    client_id: Arc<str>,
     device: Device,
     outbox: &mut Outbox,
 ) -> Result<Accepted> {
-    let client_id = client_id_of(connect)?;
     let will = authorize_will(connect, &client_id, &device)?;
     let mut window = window_size(connect, gateway.environment.config.in_flight_max);
     let mailbox = Mailbox::new(window.min(LEASES_MAX).into());
@@ -266,8 +271,12 @@ fn authorize_will(
 
     // The timestamp is 0 for now. A will gets its timestamp when it is published.
     let mut message = Message::from_packet(will_packet(will.clone()), client_id, 0);
+    if is_bridge_state(&message.name, client_id) {
+        return Ok(None);
+    }
     message.topic = device.authorize_publish(&message.name)?;
     Ok(Some(Box::new(Will {
+        authorization: Some(device.will_authorization(&message.topic)?),
         message,
         delay_s: will.will_delay_interval_sec.unwrap_or(0),
     })))

@@ -37,6 +37,11 @@ pub(super) enum Request {
         /// The memory for a retained message.
         reservation: Option<Reservation>,
     },
+    /// A message that is acknowledged, and not written.
+    Discard {
+        qos: u8,
+        id: Option<NonZeroU16>,
+    },
     /// A PUBREL, which *releases* the packet ID of a QoS 2 message.
     Release(NonZeroU16),
     Ping,
@@ -161,8 +166,8 @@ impl Inbound {
                     message: Err(_), ..
                 } => break,
                 Request::Release(id) => batch.changes_session |= received.remove(id),
-                // A duplicate and a PINGREQ only need their responses.
-                Request::Publish { .. } | Request::Ping => {}
+                // These, and a duplicate, only need their responses.
+                Request::Publish { .. } | Request::Discard { .. } | Request::Ping => {}
             }
         }
         batch
@@ -221,6 +226,7 @@ impl Inbound {
             self.bytes -= request.message().map_or(0, Message::bytes);
             let responded = match request {
                 Request::Ping => outbox.respond(Packet::PingResponse),
+                Request::Discard { qos, id } => acknowledge(qos, id, Ok(()), received, outbox),
                 Request::Release(id) => {
                     let ack = if was_received {
                         release_ack(id)

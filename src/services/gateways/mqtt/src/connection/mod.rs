@@ -34,7 +34,6 @@ mod waits;
 mod window;
 
 use crate::message::Message;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tailwater_client::Record;
@@ -58,7 +57,7 @@ use subscriptions::Subscriptions;
 use waits::PredecessorWaits;
 use window::Window;
 
-use crate::access::RATE_UNIT_BYTES;
+use crate::access::{Origin, RATE_UNIT_BYTES};
 use crate::codec::{Decoded, PACKET_BYTES_MAX};
 use crate::delivery::Page;
 use crate::error::{MqttError, Result};
@@ -86,12 +85,11 @@ const RESERVATION_BYTES: usize = 16 << 10;
 pub(crate) async fn serve(
     gateway: Arc<Gateway>,
     transport: Transport,
-    address: IpAddr,
+    origin: Origin,
     permit: ConnectionPermit,
 ) {
     // The rare steps are boxed, to keep an idle connection small.
-    let Some(mut connection) =
-        Box::pin(handshake::open(gateway, transport, address, &permit)).await
+    let Some(mut connection) = Box::pin(handshake::open(gateway, transport, origin, &permit)).await
     else {
         return;
     };

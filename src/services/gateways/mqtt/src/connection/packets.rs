@@ -23,6 +23,7 @@ use super::Connection;
 use super::inbound::Request;
 use super::outbox::SendTime;
 use super::subscriptions::track_shared_topics;
+use crate::access::is_bridge_state;
 use crate::codec::{release_ack, release_not_found};
 use crate::delivery::open_share;
 use crate::error::{MqttError, Result};
@@ -160,6 +161,11 @@ impl Connection {
         if let Some(alias) = alias {
             self.aliases.resolve(alias, &mut message.name)?;
         }
+        if is_bridge_state(&message.name, &self.peer.client_id) {
+            let qos = message.qos;
+            self.inbound.push(Request::Discard { qos, id });
+            return Ok(());
+        }
         message.signature = self.session.sign(&message);
 
         // Queue a rejected message too, so that its response keeps its place in the order.
@@ -285,7 +291,7 @@ impl Connection {
 
         // A new shared subscription joins its share group. A repeated one only changes its options.
         if filter.is_shared() {
-            if is_new {
+            if is_new || self.peer.device.is_suspended(&filter) {
                 return self.join_share(subscription).await;
             }
             self.session.subscribe(subscription);

@@ -262,7 +262,6 @@ impl Sender<'_> {
             let id = *id;
             let delivery = delivery.clone().expect("the releases are sent");
             if let Some(message) = self.find_for_resend(&delivery)?
-                && self.peer.device.authorize_read(&message.name).is_ok()
                 && self.push(&message, &delivery.options, Some(id), Transmission::Repeat)
             {
                 self.session.in_flight[index].is_sent = true;
@@ -661,8 +660,8 @@ impl Sender<'_> {
         }
     }
 
-    /// Adds a PUBLISH. Returns `false` if it is too large for the client, or has expired before its
-    /// first attempt.
+    /// Adds a PUBLISH. Returns `false` if the client may not receive it, it is too large for the
+    /// client, or it has expired before its first attempt.
     fn push(
         &mut self,
         message: &Message,
@@ -670,6 +669,10 @@ impl Sender<'_> {
         id: Option<NonZeroU16>,
         transmission: Transmission,
     ) -> bool {
+        if !self.peer.device.may_receive(&message.name) {
+            return false;
+        }
+
         let is_repeat = transmission == Transmission::Repeat;
         let mut packet = Box::new(message.to_packet(options.subscription_ids.clone(), self.now_ms));
         packet.dup = is_repeat;

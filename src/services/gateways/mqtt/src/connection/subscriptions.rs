@@ -43,7 +43,7 @@ pub(super) struct Subscriptions {
 }
 
 impl Subscriptions {
-    /// Resumes a session's subscriptions. Fails if the device has lost the permission for one.
+    /// Resumes a session's subscriptions. Skips those that the device is no longer allowed.
     pub(super) async fn resume(peer: &Peer, session: &mut Session) -> Result<Self> {
         Box::pin(track_shared_topics(peer, session)).await?;
         let mut resumed = Self::default();
@@ -52,6 +52,9 @@ impl Subscriptions {
 
         // Join the shared subscriptions, and collect the topics of the other subscriptions.
         for Subscription { filter, .. } in &session.subscriptions {
+            if !peer.device.resume(filter).await? {
+                continue;
+            }
             let filter_topics = peer.device.authorize_read(filter.pattern())?;
             if filter.is_shared() {
                 let group = Box::pin(peer.device.authorize_group(filter)).await?;
