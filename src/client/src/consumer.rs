@@ -176,6 +176,15 @@ impl<R: Runtime> Consumer<R> {
         self.decoder.queue = Some(queue);
     }
 
+    /// Limits each leader's response to `bytes`, for a reader that needs only a few records. A
+    /// broker exceeds the limit to return a larger first batch (KIP-74).
+    pub fn limit_fetch_size(&mut self, bytes: i32) {
+        self.fetch_size = FetchSize {
+            total_bytes: bytes,
+            partition_bytes: bytes,
+        };
+    }
+
     /// Frees the decompression buffers and the permit for the last poll's records, which are
     /// otherwise kept until the next poll.
     pub fn release_buffers(&mut self) {

@@ -1,8 +1,11 @@
 """What it costs an MQTT session to resume after many messages for others, by counts of records."""
 
+import itertools
+import random
 import resource
 from pathlib import Path
 
+import paho.mqtt.client as paho
 import pytest
 
 from system.gateways.mqtt_client import CONNACK, SUBACK
@@ -194,6 +197,56 @@ def test_deleted_records_of_others_are_no_loss(broker):
     assert client.message().payload == b"kept"
     client.ping()
     assert gateway.metric("gaps_total") == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("memory", ["16KiB", "16MiB"])
+def test_sessions_get_each_message_once_through_transactions_and_restarts(broker, memory):
+    def produce_transaction(is_aborted):
+        producer.begin_transaction()
+        for _ in range(600):
+            name, payload = chance.choice(names) if chance.random() < 0.03 else "other", b"%d" % next(numbers)
+            producer.produce("messages", payload, name)
+            if not is_aborted:
+                expect(name, payload)
+        producer.flush()
+        producer.abort_transaction() if is_aborted else producer.commit_transaction()
+
+    def expect(name, payload):
+        for topic_filter, payloads in waiting.items():
+            if paho.topic_matches_sub(topic_filter, name):
+                payloads.add(payload)
+
+    def drain(topic_filter):
+        client, expected = chance.choice(gateways).resume(clients[topic_filter]), waiting[topic_filter]
+        while expected:
+            expected.remove(client.message().payload)
+        client.disconnect()
+
+    chance, numbers, names = random.Random(7), itertools.count(), ["a/1", "a/2", "b/1", "b/2/x"]
+    gateways = [Gateway(broker, f"--mqtt-index-memory={memory}").start() for _ in range(2)]
+    waiting = {topic_filter: set() for topic_filter in ["a/1", "a/#", "+/1", "b/+/x"]}
+    clients = {topic_filter: leave(gateways[0], topic_filter, qos=2) for topic_filter in waiting}
+    producer = broker.producer({"transactional.id": "resume"})
+    producer.init_transactions()
+
+    for _ in range(40):
+        produce_transaction(is_aborted=chance.random() < 0.3)
+        publisher, name, payload = (
+            chance.choice(gateways).connect(**PERSISTENT),
+            chance.choice(names),
+            b"%d" % next(numbers),
+        )
+        publisher.publish(name, payload, 2)
+        publisher.disconnect(session_expiry=0)
+        expect(name, payload)
+        if chance.random() < 0.2:
+            drain(chance.choice([*waiting]))
+        if chance.random() < 0.2:
+            (gateway := chance.choice(gateways)).stop()
+            gateway.start()
+    for topic_filter in waiting:
+        drain(topic_filter)
 
 
 @pytest.mark.slow

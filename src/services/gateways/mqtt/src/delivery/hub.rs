@@ -42,6 +42,8 @@ use crate::store::Store;
 const CACHE_BYTES: usize = 64 << 20;
 const FETCH_BYTES: usize = 1 << 20;
 const FETCH_BYTES_MIN: usize = 16 << 10;
+/// The assumed size of a record, from which the size of a fetch for a few records follows.
+const RECORD_BYTES: usize = 1 << 10;
 /// The memory for the decoded records of a whole batch.
 const BATCH_MEMORY_BYTES: usize = 4 << 20;
 const FETCH_WAIT: Duration = Duration::from_millis(500);
@@ -553,7 +555,12 @@ impl Hub {
         // each.
         let partitions = lock(&self.state).ends.0.len().max(1);
         let page_bytes = (self.cache_bytes / partitions / 8).clamp(FETCH_BYTES_MIN, FETCH_BYTES);
-        consumer.poll_bytes_max = page_bytes;
+        let bytes = match request.end {
+            Some(end) => ((end - request.location.offset) as usize).saturating_mul(RECORD_BYTES),
+            None => page_bytes,
+        };
+        consumer.limit_fetch_size(bytes.clamp(FETCH_BYTES_MIN, page_bytes) as i32);
+        consumer.poll_bytes_max = FETCH_BYTES;
         consumer.stop_offset = request.end.unwrap_or(i64::MAX);
 
         // The broker sends whole batches. While loads are queueing, as when a fleet returns, decode

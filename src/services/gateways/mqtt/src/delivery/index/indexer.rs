@@ -30,6 +30,7 @@ use crate::message::{has_qos_0, name_of};
 use crate::session::{Filter, Location, Offsets, Session};
 use crate::store::{StateKey, Store, decode};
 
+const FETCH_BYTES: i32 = 1 << 20;
 const POLL_BYTES: usize = 16 << 20;
 const IDLE_FETCH_WAIT: Duration = Duration::from_secs(2);
 /// The pause at the end of the topic, which turns a trickle of records into few fetches.
@@ -136,6 +137,7 @@ impl Indexer {
         let environment = &shared.environment;
         let mut consumer = Consumer::new(environment.connect().await?);
         consumer.limit_decoding(decode_queue(&environment.identity.principal()));
+        consumer.limit_fetch_size(FETCH_BYTES);
         consumer.poll_bytes_max = POLL_BYTES;
         consumer.reset = Some(OffsetQuery::Earliest);
 
