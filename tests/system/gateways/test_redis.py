@@ -89,8 +89,15 @@ def test_stream_is_one_partition(broker, raw):
     first, second = f"{topic}@partition=0", f"{topic}@partition=1"
     commands = [f"XADD {second} 1-0 value a", f"XLEN {first}", f"XLEN {second}", f"XGROUP CREATE {second} g 0"]
     assert [raw.call(it) for it in commands] == ["1-0", ":0", ":1", "+OK"]
-    assert raw.call(f"XINFO GROUPS {first}") == "*0" and "cannot be deleted" in raw.call(f"DEL {first}")
-    for command in f"XLEN {topic}", f"XADD {topic} * a 1", f"XADD {topic}@partition=2 * a 1", f"DEL {topic}":
+    assert raw.call(f"XINFO GROUPS {first}") == "*0" and raw.call(f"XGROUP CREATE {first} g 0") == "+OK"
+    assert "cannot be deleted" in raw.call(f"DEL {first}")
+    for command in (
+        f"XLEN {topic}",
+        f"XADD {topic} * a 1",
+        f"XADD {topic}@partition=2 * a 1",
+        f"DEL {topic}",
+        f"XACK {topic} g 1",
+    ):
         assert f"from {first} to {second}" in raw.call(command)
 
 

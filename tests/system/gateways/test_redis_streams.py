@@ -113,6 +113,21 @@ def test_aborted_record_does_not_change_ids(broker, clients):
     assert parse_id(added[-1])[0] <= now_ms()
 
 
+def test_entry_behind_an_open_transaction_gets_its_final_id(broker, clients):
+    topic, producer = broker.topic(), broker.producer({"transactional.id": unique("id")})
+    producer.init_transactions()
+    producer.begin_transaction()
+    producer.produce(topic, "open", timestamp=now_ms() + HOUR_MS // 2)
+    producer.flush()
+
+    added = clients[0].xadd(topic, {"a": 1})
+    with pytest.raises(redis.exceptions.TryAgainError):
+        clients[0].xadd(topic, {"a": 1}, f"{now_ms() + HOUR_MS}-0")
+    producer.commit_transaction()
+    broker.wait("the entries are visible", lambda: clients[1].xlen(topic) == 2)
+    assert follow(clients[1], topic)[1:] == [added]
+
+
 def test_deleting_the_newest_timestamp_neither_hides_entries_nor_repeats_them(broker, clients):
     topic, now = broker.topic(), now_ms()
     produce_at(broker, topic, [now - 9, now + 60_000, now - 7, now - 6, now - 5])

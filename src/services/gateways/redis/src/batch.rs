@@ -29,8 +29,8 @@ pub(crate) fn single_batch_producer(client: Client<Tokio>) -> Producer<Tokio> {
     Producer::new(client, config)
 }
 
-/// Writes at least one record, all in one record batch, which the broker appends atomically. Without
-/// a `partition`, the records must have the same key. A missing topic is not created.
+/// Writes at least one record, all in one record batch, which the broker appends atomically.
+/// Without a `partition`, the records must have the same key. A missing topic is not created.
 pub(crate) async fn write_batch(
     user: &User,
     topic: &Arc<str>,

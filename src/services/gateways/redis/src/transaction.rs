@@ -104,7 +104,8 @@ impl Transaction {
             Command::Ping(Some(text)) | Command::Echo(text) => Step::Constant(Reply::Bulk(text)),
             _ => {
                 return Err(RedisError::Invalid(
-                    "Command not allowed inside a transaction",
+                    "Command not allowed inside a transaction: send it without MULTI, as with \
+                     pipeline(transaction=False)",
                 ));
             }
         };

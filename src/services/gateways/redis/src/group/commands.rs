@@ -250,6 +250,7 @@ impl Acknowledgements {
         let (Some(log), Some(topic)) = (log?, topic?) else {
             return Ok(Vec::new());
         };
+        self.stream.check(topic.partitions.len())?;
 
         let outcomes = log.update(user, &self.stream, topic.id.as_u128(), self.operations);
         Ok(outcomes.await?.into_iter().map(Result::ok).collect())

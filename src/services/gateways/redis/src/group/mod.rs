@@ -1,10 +1,11 @@
-//! Redis consumer groups. A group has a cursor in its stream, and a list of *pending* entries, which
-//! have been delivered to a consumer and not yet acknowledged.
+//! Redis consumer groups. A group has a cursor in its stream, and a list of *pending* entries,
+//! which have been delivered to a consumer and not yet acknowledged.
 //!
 //! The groups of a stream are a replicated state machine, whose log is a second topic. A command
 //! chooses its entries from the gateway's copy of the `state`, appends an `operation` to the `log`,
 //! and replies with what that operation does at its place in the log. Every gateway applies the
-//! same operations in the same order, so all agree on who got an entry, and none has to own a group.
+//! same operations in the same order, so all agree on who got an entry, and none has to own a
+//! group.
 
 mod claim;
 mod commands;

@@ -3,8 +3,8 @@
 //! The count cannot be computed from the offsets, because transaction markers, aborted records and
 //! compaction leave gaps. A [`Counter`] therefore fetches the records and counts them. It caches
 //! the counts as *spans*, each a range of offsets with its number of entries, so the next call
-//! reads only what is new. A span without gaps is *dense*, and any part of it can be counted without
-//! reading.
+//! reads only what is new. A span without gaps is *dense*, and any part of it can be counted
+//! without reading.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -265,8 +265,8 @@ impl Snapshot<'_> {
     /// Returns the checkpoint of a reader that has received the entry `id`.
     ///
     /// Retention or compaction may have deleted the record whose timestamp is in that ID. The
-    /// entries after it can then have lower IDs than before, and [`Self::seek`] would skip them. The
-    /// reader therefore continues at the offset in its ID, and keeps the ID's time.
+    /// entries after it can then have lower IDs than before, and [`Self::seek`] would skip them.
+    /// The reader therefore continues at the offset in its ID, and keeps the ID's time.
     async fn resume_after(&self, id: EntryId) -> Result<Checkpoint> {
         let found = self.seek(id).await?;
         let offset = i64::try_from(id.sequence).unwrap_or(i64::MAX);

@@ -1,5 +1,5 @@
-//! `XTRIM`, and the options `MAXLEN` and `MINID` of `XADD`. Trimming moves the partition's log start
-//! offset with DeleteRecords. It may keep more entries than were asked for, but never fewer.
+//! `XTRIM`, and the options `MAXLEN` and `MINID` of `XADD`. Trimming moves the partition's log
+//! start offset with DeleteRecords. It may keep more entries than were asked for, but never fewer.
 
 use tailwater_client::OffsetQuery;
 use tailwater_security::Operation;
@@ -91,8 +91,8 @@ impl Trim {
     }
 }
 
-/// Returns a log start offset near `new_start` that changes no ID. It is lower if the next entry has
-/// its time from an earlier record.
+/// Returns a log start offset near `new_start` that changes no ID. It is lower if the next entry
+/// has its time from an earlier record.
 async fn preserve_ids(stream: &Snapshot<'_>, new_start: i64) -> Result<i64> {
     let time_ms = stream.checkpoint_at(new_start).await?.time_ms;
 
