@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use tailwater_client::AcknowledgeType::{Accept, Release};
+use tailwater_client::AcknowledgeType::{Accept, Fail, Release};
 use tailwater_client::ShareGap;
 use tailwater_metadata::config::ResourceKind;
 use tailwater_record::BatchBuilder;
@@ -139,6 +139,39 @@ fn records_outlast_a_waived_delivery_limit_and_a_change_of_leader() {
     cluster.run_for(ms(31_000));
     cluster.move_leader(TOPIC, 0, B);
     cluster.run(async move |client| exceed_limit(client, B).await);
+}
+
+#[test]
+fn failing_record_backs_off_and_keeps_its_failures_through_a_change_of_leader() {
+    let mut cluster = start_with_group("18000");
+    let join_as_gateway = async |client: &mut KafkaClient, name: &str| {
+        let mut member = join(client, name).await;
+        member.request.waive_delivery_limit = Some(true);
+        member.request.max_records = 1;
+        member
+    };
+
+    // After its second failure, the record makes way for the one behind it.
+    cluster.run(async move |client| {
+        let mut member = join_as_gateway(client, "first").await;
+        for (offset, outcome) in [(0, Fail), (0, Fail), (1, Accept), (0, Fail)] {
+            assert_eq!(member.fetch(client, A).await.unwrap()[0].offset, offset);
+            let outcomes = [(offset, outcome)];
+            member.acknowledge(client, A, &outcomes).await.unwrap();
+        }
+    });
+
+    // The next leader counts a fourth failure, whose backoff is four seconds.
+    cluster.move_leader(TOPIC, 0, B);
+    cluster.run(async move |client| {
+        let mut member = join_as_gateway(client, "second").await;
+        assert_eq!(member.fetch(client, B).await.unwrap()[0].offset, 0);
+        member.acknowledge(client, B, &[(0, Fail)]).await.unwrap();
+
+        member.request.max_wait_ms = 3000;
+        assert!(member.fetch(client, B).await.unwrap().is_empty());
+        assert_eq!(member.fetch(client, B).await.unwrap()[0].offset, 0);
+    });
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use tailwater_client::AcknowledgeType::{Accept, Reject, Release};
+use tailwater_client::AcknowledgeType::{Accept, Fail, Reject, Release};
 use tailwater_metadata::config::ResourceKind;
 use tailwater_shards::{Instant, now, sleep};
 
@@ -39,6 +39,8 @@ struct Deliveries {
 struct ShareMember {
     tp: Tp,
     isolation: Isolation,
+    /// Whether it waives the delivery limit and reports failures instead, as a gateway does.
+    is_gateway: bool,
     deliveries: Rc<RefCell<BTreeMap<i64, Deliveries>>>,
     /// `None` after an error.
     session: Option<ShareSession>,
@@ -68,10 +70,11 @@ pub(super) fn configure(cluster: &mut SimCluster) {
 pub(super) fn spawn(clients: &mut Spawner<'_>) {
     for (tp, isolation, _) in GROUPS {
         let deliveries = Rc::default();
-        for _ in 0..2 {
+        for is_gateway in [false, true] {
             let member = ShareMember {
                 tp,
                 isolation,
+                is_gateway,
                 deliveries: Rc::clone(&deliveries),
                 session: None,
             };
@@ -100,6 +103,7 @@ impl ShareMember {
         session.request.max_bytes = context.rng.pick(&[1, 1 << 20, 1 << 20]);
         session.request.max_records = context.rng.pick(&[1, 7, 500]);
         session.request.share_acquire_mode = context.rng.pick(&[0, 1]);
+        session.request.waive_delivery_limit = self.is_gateway.then_some(true);
         let began = now();
         let records = session.fetch(&mut context.client, node).await?;
         for record in &records {
@@ -132,9 +136,10 @@ impl ShareMember {
         for offset in offsets {
             let mut all = self.deliveries.borrow_mut();
             let seen = all.entry(offset).or_default();
+            let failure = if self.is_gateway { Fail } else { Release };
             let outcome = context
                 .rng
-                .pick(&[Accept, Accept, Accept, Accept, Release, Release, Reject]);
+                .pick(&[Accept, Accept, Accept, Accept, Release, failure, Reject]);
             seen.fetches.push((leader.epoch, began, received));
             seen.may_be_accepted |= outcome == Accept;
             outcomes.push((offset, outcome));
@@ -155,7 +160,7 @@ impl ShareMember {
                     self.tp
                 ));
             }
-            if outcome != Release {
+            if matches!(outcome, Accept | Reject) {
                 seen.finished.get_or_insert(now());
             }
         }
