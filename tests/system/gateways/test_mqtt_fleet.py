@@ -219,7 +219,10 @@ def test_fleet_survives_the_loss_of_a_gateway_and_a_node(pytestconfig, deploy, c
         allow_devices(cluster)
         ca, key = self_signed_certificate(cluster.work)
         flags = [*create_service_users(cluster, ["mqtt"]), "--services-tls-cert", ca, "--services-tls-key", key]
-        gateways = [ServicesProcess(cluster, ["mqtt"], *flags, ca=ca).start() for _ in range(2)]
+        gateways = []
+        for node in cluster.running()[:2]:
+            cluster.sasl_bootstrap = node.listeners.rpartition("//")[2]
+            gateways.append(ServicesProcess(cluster, ["mqtt"], *flags, ca=ca).start())
 
         tls = ssl.create_default_context(cafile=ca)
         users = create_users(cluster, [f"device-{number}" for number in range(count)])
@@ -234,9 +237,16 @@ def test_fleet_survives_the_loss_of_a_gateway_and_a_node(pytestconfig, deploy, c
         command_all("first")
         measure_idle(cluster, gateways, polls=60)
 
-        # Node 1 is the gateways' only bootstrap server. The lost node leads the state topic, unless it is that one.
-        lost = cluster.leader("_tailwater_mqtt", 0)
-        lost = cluster.nodes[2] if lost.id == 1 else lost
+        used = sum(map(cpu_seconds, gateways))
+        for device in devices:
+            device.retry(Client.ping)
+        cluster.say(
+            f"a ping of every device has cost the gateways {sum(map(cpu_seconds, gateways)) - used:.2f} s of CPU"
+        )
+
+        # The lost node is the surviving gateway's only bootstrap server, tells it of changes, and leads the state topic.
+        lost = cluster.nodes[1]
+        cluster.move_leader("_tailwater_mqtt", 0, lost)
         gateways[1].kill()
         lost.kill()
         cluster.say(f"killed a gateway and {lost}")

@@ -48,7 +48,9 @@ class Login:
         fields = dict(field.split("=", 1) for field in challenge.split(","))
         salted = hashlib.pbkdf2_hmac(self.hash, self.password.encode(), base64.b64decode(fields["s"]), int(fields["i"]))
         key, final = hmac.digest(salted, b"Client Key", self.hash), f"c=biws,r={fields['r']}"
-        signature = hmac.digest(hashlib.new(self.hash, key).digest(), f"{first},{challenge},{final}".encode(), self.hash)
+        signature = hmac.digest(
+            hashlib.new(self.hash, key).digest(), f"{first},{challenge},{final}".encode(), self.hash
+        )
         exchange(f"{final},p={base64.b64encode(bytes(a ^ b for a, b in zip(key, signature))).decode()}")
 
 
