@@ -50,10 +50,11 @@ use crate::store::Store;
 const CACHE_BYTES: usize = 64 << 20;
 /// The most records beyond the index that a session reads itself rather than wait.
 const UNINDEXED_RECORDS_MAX: i64 = 256;
-/// The time without a successful fetch after which sessions no longer wait for the indexer.
-const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time without a successful fetch after which sessions no longer wait for the indexer. It is
+/// long, because a returning fleet delays the indexer, and would delay it further by reading.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval at which a waiting session takes what has been indexed so far.
-const WAIT_INTERVAL: Duration = Duration::from_secs(1);
+const WAIT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The division of `--mqtt-index-memory`.
 #[derive(Clone)]
@@ -138,7 +139,9 @@ impl QueueIndex {
         let is_worth_waiting = offsets.end - offsets.start > UNINDEXED_RECORDS_MAX
             && lock(&self.active_at).elapsed() < STALL_TIMEOUT;
         if found.is_none() && !is_worth_waiting {
-            return Some(Candidates::all(offsets));
+            // Take only a few records, so that the session returns to an indexer that recovers.
+            let end = offsets.end.min(offsets.start + UNINDEXED_RECORDS_MAX);
+            return Some(Candidates::all(offsets.start..end));
         }
         found
     }

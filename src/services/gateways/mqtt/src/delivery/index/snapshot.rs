@@ -4,9 +4,14 @@
 //! about the log that are true whoever has written them, and needs no other part. Gateways
 //! therefore write parts without a lock or a transaction, and any mixture of old and new parts is
 //! valid. A path that is in none of them is indexed from the snapshot's position on.
+//!
+//! A write that is interrupted should not leave a path in no part. A path's part is therefore its
+//! hash modulo the number of parts, which is a power of two, and the highest part is written first.
+//! When four parts become eight, part 5 thus takes over its paths before part 1 gives them up.
 
 use std::borrow::Borrow;
 use std::collections::HashMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -19,8 +24,10 @@ use crate::error::Result;
 use crate::session::{Filter, Offsets};
 use crate::store::{StateKey, decode};
 
-/// The approximate memory of the entries at which a part is complete. Its record is smaller.
+/// The highest average memory of a part's entries. Its record is smaller.
 const PART_BYTES: usize = 512 << 10;
+/// The memory at which a part takes no further entries.
+const PART_BYTES_MAX: usize = 2 << 20;
 
 /// The value of a [`StateKey::Index`]. `P` is [`Postings`], or a reference to them for writing.
 #[derive(Serialize, Deserialize)]
@@ -63,28 +70,39 @@ impl Snapshot {
         })
     }
 
-    /// Returns the records of an index's parts.
+    /// Returns the records of an index's parts, in the order in which they must be written.
     pub(super) fn encode(index: &FilterIndex, topic: &Arc<str>, routes: &str) -> Vec<Record> {
-        let mut records = Vec::new();
-        let mut remaining = index.iter().peekable();
-        while remaining.peek().is_some() {
-            let mut entries = Vec::new();
-            let mut bytes = 0;
-            while bytes < PART_BYTES
-                && let Some((path, postings)) = remaining.next()
-            {
-                bytes += size_of::<Postings>() + size_of_val(&*index.position.0);
-                bytes += path.text().len() + postings.bytes();
-                entries.push((path.clone(), postings));
-            }
+        let entry_bytes = |path: &Filter, postings: &Postings| {
+            let fixed = size_of::<Postings>() + size_of_val(&*index.position.0);
+            fixed + path.text().len() + postings.bytes()
+        };
+        let total: usize = index
+            .iter()
+            .map(|(path, postings)| entry_bytes(path, postings))
+            .sum();
+        let count = total.div_ceil(PART_BYTES).next_power_of_two();
 
+        // Leave out what does not fit into its part, which takes paths chosen for their hashes.
+        let mut entries = vec![Vec::new(); count];
+        let mut sizes = vec![0; count];
+        for (path, postings) in index.iter() {
+            let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(path);
+            let number = hash as usize % count;
+            if sizes[number] < PART_BYTES_MAX {
+                sizes[number] += entry_bytes(path, postings);
+                entries[number].push((path.clone(), postings));
+            }
+        }
+
+        let mut records = Vec::with_capacity(count);
+        for (number, entries) in entries.into_iter().enumerate().rev() {
             let part = Part {
                 topic_id: index.topic_id,
                 routes: routes.to_owned(),
                 position: index.position.clone(),
                 entries,
             };
-            records.push(StateKey::Index(Arc::clone(topic), records.len()).with(&part));
+            records.push(StateKey::Index(Arc::clone(topic), number).with(&part));
         }
         records
     }
@@ -98,11 +116,11 @@ mod tests {
     use crate::session::Location;
     use crate::testing::*;
 
-    /// Returns the parts of an index with 20,000 paths, of which `7` matches offset 3.
-    fn parts(position: i64) -> Vec<Bytes> {
+    /// Returns the parts of an index in which the path `7` matches offset 3.
+    fn records(paths: usize, position: i64) -> Vec<Record> {
         let memory = Quota::new(1 << 30);
         let mut index = FilterIndex::new(1, Offsets(vec![0]));
-        for number in 0..20_000 {
+        for number in 0..paths {
             index.insert(&filter(&number.to_string()), None, &memory, "user");
         }
         let location = Location {
@@ -111,27 +129,40 @@ mod tests {
         };
         index.add("7", location);
         index.position.set(0, position);
+        Snapshot::encode(&index, &"t".into(), "#=t")
+    }
 
-        let records = Snapshot::encode(&index, &"t".into(), "#=t");
-        Vec::from_iter(records.into_iter().map(|record| record.value.unwrap()))
+    /// Returns the last value of each key.
+    fn compacted<'a>(records: impl IntoIterator<Item = &'a Record>) -> Vec<Bytes> {
+        let mut values = HashMap::new();
+        for record in records {
+            values.insert(&record.key, record.value.clone().unwrap());
+        }
+        values.into_values().collect()
     }
 
     #[test]
-    fn mixed_parts_are_complete_up_to_the_oldest() {
-        let mut mixed = parts(100);
-        assert!(mixed.len() > 1 && mixed.iter().all(|part| part.len() < PART_BYTES));
-        mixed.push(parts(50).remove(0));
+    fn interrupted_write_keeps_every_path_up_to_the_older_position() {
+        let old = records(10_000, 50);
+        let new = records(20_000, 100);
+        assert!(old.len() > 1 && new.len() > old.len());
 
-        let snapshot = Snapshot::decode(&mixed, 1, "#=t").unwrap();
-        assert_eq!(snapshot.position.0, [50]);
-        assert_eq!(snapshot.postings.len(), 20_000);
-        let offsets = snapshot.postings["7"].within(0, 0..50).flatten();
-        assert_eq!(Vec::from_iter(offsets), [3]);
+        for written in 0..=new.len() {
+            let parts = compacted(old.iter().chain(&new[..written]));
+            let snapshot = Snapshot::decode(&parts, 1, "#=t").unwrap();
+            let position = if written == new.len() { 100 } else { 50 };
+            assert_eq!(snapshot.position.0, [position]);
+
+            let has_path = |number: usize| snapshot.postings.contains_key(&*number.to_string());
+            assert!((0..10_000).all(has_path), "after {written} parts");
+            let offsets = snapshot.postings["7"].within(0, 0..50).flatten();
+            assert_eq!(Vec::from_iter(offsets), [3]);
+        }
     }
 
     #[test]
     fn ignores_the_parts_of_another_topic_or_other_routes() {
-        let parts = parts(100);
+        let parts = compacted(&records(10, 100));
         for (topic_id, routes) in [(2, "#=t"), (1, "a=t")] {
             let snapshot = Snapshot::decode(&parts, topic_id, routes).unwrap();
             assert!(snapshot.postings.is_empty() && snapshot.position.0.is_empty());
