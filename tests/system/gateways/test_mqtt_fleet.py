@@ -235,7 +235,9 @@ def test_fleet_survives_the_loss_of_a_gateway_and_a_node(pytestconfig, deploy, c
         in_parallel(lambda number: devices[number].join(devices[number - 1]), range(count))
         cluster.say("all devices have subscribed")
         command_all("first")
-        measure_idle(cluster, gateways, polls=60)
+        # The first measurement includes the storing of the sessions' acknowledgements.
+        for polls in (20, 40):
+            measure_idle(cluster, gateways, polls)
 
         used = sum(map(cpu_seconds, gateways))
         for device in devices:
@@ -259,13 +261,16 @@ def test_fleet_survives_the_loss_of_a_gateway_and_a_node(pytestconfig, deploy, c
         assert reports <= keys
         measure_idle(cluster, gateways[:1], polls=30)
 
-        others = OtherServices(cluster).start()
-        for device in devices[:: count // 2]:
-            others.assert_locked_out(device.user, f"devices/{device.name}/telemetry", "second done")
-
         revoked = devices[-1]
         revoked.retry(Client.ping)
         cluster.cli.run("users", "remove", revoked.name, "-y")
         cluster.say("removed a user")
         assert revoked.client.until_closed()[-1].reason == NOT_AUTHORIZED
         cluster.say("its connection is closed")
+
+        # Close the connections first, because Proton's `select` fails on file descriptors above 1,023.
+        for device in devices:
+            device.close()
+        others = OtherServices(cluster).start()
+        for device in devices[: -1 : count // 2]:
+            others.assert_locked_out(device.user, f"devices/{device.name}/telemetry", "second done")
