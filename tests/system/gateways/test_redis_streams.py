@@ -263,3 +263,10 @@ def test_trim_that_fails_after_xadd_is_counted(broker, gateways, clients):
     assert gateways[0].metric("trim_failures_total") == 1 and clients[0].xlen(topic) == 1
     with pytest.raises(redis.ResponseError, match="(?i)large"):
         clients[0].xtrim(topic, 0, approximate=False)
+
+
+def test_del_does_not_delete_the_topic_of_a_route(clients):
+    clients[0].publish("channel", "kept")
+    with pytest.raises(redis.ResponseError, match="topics delete"):
+        clients[0].delete("messages")
+    assert clients[0].exists("messages")

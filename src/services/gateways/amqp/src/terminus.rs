@@ -353,7 +353,7 @@ fn parse_filters(filters: Value<'_>) -> Result<Option<(StreamStart, FilterSet)>>
         let invalid = || {
             Failure::invalid(
                 "the stream offset must be first, last, next, an offset, a timestamp, an interval \
-                 or a position",
+                 such as 30m or 7D, or a position",
             )
         };
         let start = StreamStart::parse(value).ok_or_else(invalid)?;

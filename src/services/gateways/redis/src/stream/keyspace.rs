@@ -33,6 +33,12 @@ pub(crate) async fn delete_streams(user: &User, names: &[StreamName]) -> Result<
                 "a partition cannot be deleted: empty it with XTRIM",
             ));
         }
+        if user.gateway.routes.topics().contains(&name.topic) {
+            return Err(RedisError::Invalid(
+                "this key is the topic of channels and MQTT messages, and not only a stream: delete \
+                 it with `tailwater topics delete`",
+            ));
+        }
         user.require(Operation::Delete, &name.topic).await?;
         if exists(user, "Delete", name).await? {
             existing.push(name);
