@@ -26,6 +26,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::Request;
 use tailwater_security::Operation;
+use tailwater_wire::expected_topic::with_expected_id;
 
 use crate::client::{text, topic_name};
 use crate::pipeline::Recipient;
@@ -470,12 +471,43 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the offset is out of range.
     pub async fn trim(&mut self, topic: &str, partition: i32, below: i64) -> Result<i64, Error> {
+        let trimmed = self.delete_records(topic, None, partition, below).await?;
+        Ok(trimmed.expect("no topic ID was expected"))
+    }
+
+    /// Like [`Client::trim`], but deletes nothing and returns `None` if another topic has taken the
+    /// name of `topic`. Only Tailwater checks that.
+    ///
+    /// # Errors
+    /// Fails if the offset is out of range.
+    pub async fn trim_unless_replaced(
+        &mut self,
+        topic: &crate::Topic,
+        partition: i32,
+        below: i64,
+    ) -> Result<Option<i64>, Error> {
+        self.delete_records(&topic.name, Some(topic.id), partition, below)
+            .await
+    }
+
+    async fn delete_records(
+        &mut self,
+        topic: &str,
+        expected_id: Option<uuid::Uuid>,
+        partition: i32,
+        below: i64,
+    ) -> Result<Option<i64>, Error> {
+        const UNKNOWN_TOPIC_ID: i16 = 100;
+
         let requested = DeleteRecordsPartition::default()
             .with_partition_index(partition)
             .with_offset(below);
-        let requested = DeleteRecordsTopic::default()
+        let mut requested = DeleteRecordsTopic::default()
             .with_name(topic_name(topic))
             .with_partitions(vec![requested]);
+        if let Some(id) = expected_id {
+            requested = with_expected_id(requested, id);
+        }
         let timeout_ms = self.timeout_ms();
         let request = |_| {
             DeleteRecordsRequest::default()
@@ -489,13 +521,16 @@ impl<R: Runtime> Client<R> {
 
             let mut log_start_offset = -1;
             for result in response.topics.iter().flat_map(|topic| &topic.partitions) {
+                if expected_id.is_some() && result.error_code == UNKNOWN_TOPIC_ID {
+                    return Ok(None);
+                }
                 Error::check(result.error_code, None, || {
                     format!("trimming {topic}-{partition}")
                 })
                 .map_err(|error| error.on_topic(Operation::Delete, topic))?;
                 log_start_offset = result.low_watermark;
             }
-            Ok(log_start_offset)
+            Ok(Some(log_start_offset))
         })
         .await
     }

@@ -28,6 +28,7 @@ pub mod credential_check;
 pub mod delete_groups;
 mod downgrade;
 pub mod error;
+pub mod expected_topic;
 pub mod fetch;
 mod fields;
 mod flexible;

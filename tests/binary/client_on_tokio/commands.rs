@@ -87,3 +87,22 @@ fn produce_says_that_it_waits_for_a_missing_topic() {
         assert_eq!(fixture.read(&topic, 0, 7).await, [7]);
     });
 }
+
+#[test]
+fn trim_that_expects_a_deleted_topic_leaves_its_successor_alone() {
+    run(async {
+        let fixture = Fixture::start();
+        let name = fixture.topic("replaced", 1).await;
+        let mut client = fixture.client().await;
+        let old = client.topic(&name).await.unwrap();
+        client.delete_topic(&name).await.unwrap();
+        fixture.topic(&name, 1).await;
+        fixture.write(&name, 0..3).await;
+
+        let mut client = fixture.client().await;
+        let new = client.topic(&name).await.unwrap();
+        let trimmed_old = client.trim_unless_replaced(&old, 0, 2).await.unwrap();
+        let trimmed_new = client.trim_unless_replaced(&new, 0, 1).await.unwrap();
+        assert_eq!((trimmed_old, trimmed_new), (None, Some(1)));
+    });
+}

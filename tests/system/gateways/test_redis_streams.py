@@ -270,3 +270,27 @@ def test_del_does_not_delete_the_topic_of_a_route(clients):
     with pytest.raises(redis.ResponseError, match="topics delete"):
         clients[0].delete("messages")
     assert clients[0].exists("messages")
+
+
+def test_trims_and_reads_that_race_with_del_leave_the_next_stream_alone(clients):
+    key, (writer, other) = unique("race"), clients
+
+    def add(pipeline, count):
+        for _ in range(count):
+            pipeline.xadd(key, {"n": 1})
+        return pipeline.execute()
+
+    def trim_and_read(ids):
+        for entry_id in ids:
+            other.xtrim(key, minid=entry_id, approximate=False)
+            other.xrange(key)
+
+    with ThreadPoolExecutor(3) as pool:
+        for _ in range(8):
+            old_ids = add(writer.pipeline(transaction=False), 15)
+            racing = [pool.submit(trim_and_read, old_ids[first::3]) for first in range(3)]
+            add(writer.pipeline(transaction=False).delete(key), 20)
+            for future in racing:
+                future.result()
+            assert writer.xlen(key) == 20
+            writer.delete(key)

@@ -2,9 +2,11 @@
 
 use tailwater_broker::code_of;
 use tailwater_broker::offsets::DeleteRecords;
+use tailwater_metadata::TopicTarget;
 use tailwater_security::Operation;
 use tailwater_shards::YieldingIterator;
 use tailwater_wire::Response;
+use tailwater_wire::expected_topic::is_expected;
 use tailwater_wire::messages::delete_records_response::{
     DeleteRecordsPartitionResult, DeleteRecordsTopicResult,
 };
@@ -25,7 +27,10 @@ pub(crate) async fn handle(
     // Flatten the request into one list of partitions. The lookup of a topic also authorizes it.
     let authorizer = context.authorizer(shard);
     let parts = request.topics.iter().flat_map(|topic| {
-        let found = authorizer.topic_named(Operation::Delete, &topic.name);
+        let found = match authorizer.topic_named(Operation::Delete, &topic.name) {
+            TopicTarget::Known(id) if !is_expected(topic, id) => TopicTarget::UnknownId,
+            found => found,
+        };
         topic.partitions.iter().map(move |partition| DeleteRecords {
             topic: found,
             partition: partition.partition_index,

@@ -14,6 +14,7 @@ use super::schema::{Array, Schema, Struct};
 use crate::access_changes::{ACCESS_CHANGES_TAG, IDENTITY_TAG, ROLES_TAG};
 use crate::bucket_readers::BUCKET_READERS_TAG;
 use crate::credential_check::CREDENTIAL_CHECK_TAG;
+use crate::expected_topic::EXPECTED_TOPIC_TAG;
 use crate::forwarding::FORWARDING_TAG;
 use crate::holdings::HOLDINGS_TAG;
 use crate::partition_traffic::TRAFFIC_TAG;
@@ -21,7 +22,7 @@ use crate::remote_status::REMOTE_STATUS_TAG;
 use crate::token_owner::TOKEN_OWNER_TAG;
 
 /// Tailwater's private tags that a canonical body may keep although no schema lists them.
-const PRIVATE_TAGS: [u16; 10] = [
+const PRIVATE_TAGS: [u16; 11] = [
     BUCKET_READERS_TAG,
     REMOTE_STATUS_TAG,
     TRAFFIC_TAG,
@@ -32,6 +33,7 @@ const PRIVATE_TAGS: [u16; 10] = [
     IDENTITY_TAG,
     ACCESS_CHANGES_TAG,
     ROLES_TAG,
+    EXPECTED_TOPIC_TAG,
 ];
 
 /// The memory charged for a private field, which `kafka-protocol` keeps in a node of a `BTreeMap`.

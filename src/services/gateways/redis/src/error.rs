@@ -88,6 +88,8 @@ pub(crate) enum RedisError {
     CrossSlot,
     #[error("TRYAGAIN reading the stream takes too long")]
     ScanTimedOut,
+    #[error("TRYAGAIN the stream has been deleted meanwhile")]
+    StreamDeleted,
     #[error("TRYAGAIN earlier messages are unavailable, so the subscriptions remain")]
     CatchUpTimedOut,
     #[error("ERR topic {topic}: {record}; continue past the ID {id}")]

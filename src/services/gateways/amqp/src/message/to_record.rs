@@ -202,9 +202,11 @@ fn add_application_properties(record: &mut Record, map: Value<'_>) -> Result<()>
             )));
         }
 
-        // Prefix a name that would be mistaken for one of the gateway's own headers.
-        let is_reserved =
-            name.starts_with("amqp.") || PROPERTIES.iter().any(|field| field.name == name);
+        // Prefix a name that would be mistaken for one of the gateway's own headers, or for
+        // those of a dead letter, which never expires.
+        let is_reserved = name.starts_with("amqp.")
+            || name.starts_with("__dlq.")
+            || PROPERTIES.iter().any(|field| field.name == name);
         let prefix = if is_reserved { PROPERTY_PREFIX } else { "" };
         let name = [prefix, name].concat();
         match value.non_null() {

@@ -18,6 +18,7 @@ mod mailbox;
 mod router;
 
 use std::collections::HashMap;
+use std::fmt::Write as _;
 use std::sync::{Arc, Mutex};
 
 use fe2o3_amqp_types::definitions::AmqpError;
@@ -37,15 +38,20 @@ const TOPIC_PREFIX: &str = "amqp.temporary.";
 /// The most characters of a user's name in the name of its reply topic.
 const OWNER_CHARS_MAX: usize = 200;
 
-/// Returns the name of a user's reply topic. Two users can get the same name, which is safe because
-/// only ACLs grant access to it.
+/// Returns the name of a user's reply topic. A byte that a topic's name cannot have becomes `--x`
+/// and its hexadecimal code, so that users do not get the same topic and read each other's replies.
 fn reply_topic(owner: &str) -> Arc<str> {
-    let mut name = TOPIC_PREFIX.to_owned();
-    for letter in owner.chars().take(OWNER_CHARS_MAX) {
-        let is_legal = letter.is_ascii_alphanumeric() || matches!(letter, '.' | '_');
-        name.push(if is_legal { letter } else { '-' });
+    let mut escaped = String::new();
+    for (index, byte) in owner.bytes().enumerate() {
+        let is_legal = byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+        if is_legal && !owner.as_bytes()[index..].starts_with(b"--x") {
+            escaped.push(byte.into());
+        } else {
+            let _ = write!(escaped, "--x{byte:02X}");
+        }
     }
-    name.into()
+    escaped.truncate(OWNER_CHARS_MAX);
+    format!("{TOPIC_PREFIX}{escaped}").into()
 }
 
 fn random_hex() -> String {
@@ -170,5 +176,8 @@ mod tests {
             &*reply_topic("order-service"),
             "amqp.temporary.order-service"
         );
+        assert_eq!(&*reply_topic("a@b"), "amqp.temporary.a--x40b");
+        assert_ne!(reply_topic("a--x40b"), reply_topic("a@b"));
+        assert_ne!(reply_topic("张三"), reply_topic("李四"));
     }
 }

@@ -367,7 +367,7 @@ impl GroupLog {
             write_batch(user, &self.topic.name, Some(0), vec![chunk]).await?;
         }
         let mut client = user.caller.client().await?;
-        Box::pin(client.trim(&self.topic.name, 0, offset)).await?;
+        Box::pin(client.trim_unless_replaced(&self.topic, 0, offset)).await?;
         Ok(())
     }
 }

@@ -23,7 +23,7 @@ use crate::group::Acknowledgements;
 use crate::pubsub::Subscriptions;
 use crate::reader::Reader;
 use crate::resp::{Connection, Protocol, Reply, request_bytes};
-use crate::stream::{Snapshot, count_existing, delete_streams};
+use crate::stream::{count_existing, delete_streams};
 use crate::transaction::Transaction;
 use crate::write::{Write, write_all};
 
@@ -236,11 +236,7 @@ impl Session {
                 self.collected.add_acknowledgement(commands);
                 return Ok(Vec::new());
             }
-            Command::Query(name, query) => {
-                let user = user?;
-                let mut stream = Box::pin(Snapshot::take(&user, &name)).await?;
-                Box::pin(query.execute(&name, stream.as_mut())).await?
-            }
+            Command::Query(name, query) => Box::pin(query.run(&*user?, &name)).await?,
             Command::Group(command) => Box::pin(command.execute(&user?)).await?,
             Command::Exists(names) => {
                 Reply::Integer(Box::pin(count_existing(&*user?, &names)).await?)

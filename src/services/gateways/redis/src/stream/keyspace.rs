@@ -47,13 +47,13 @@ pub(crate) async fn delete_streams(user: &User, names: &[StreamName]) -> Result<
 
     let mut deleted = 0;
     for name in existing {
-        deleted += i64::from(user.delete_topic(&name.topic).await?);
-
+        // Delete the groups' topic first, or a new stream's groups could still be written to it.
         // Groups belong to their stream's topic ID, so they are gone even if their topic remains.
         let groups = name.groups_topic();
         if user.may(Operation::Delete, &groups).await? {
             user.delete_topic(&groups).await?;
         }
+        deleted += i64::from(user.delete_topic(&name.topic).await?);
     }
     Ok(deleted)
 }

@@ -32,7 +32,8 @@ pub(crate) use seek::{Checkpoints, Cursor};
 pub(crate) use snapshot::Snapshot;
 pub(crate) use trim::{DueTrims, Threshold, Trim};
 
-use crate::error::Result;
+use crate::error::{RedisError, Result};
+use crate::gateway::User;
 use crate::group::Inspection;
 use crate::resp::Reply;
 
@@ -51,6 +52,21 @@ pub(crate) enum Query {
 }
 
 impl Query {
+    /// Looks up a stream, and returns the reply to the query. If the stream is deleted meanwhile,
+    /// the query counts as having run right after the deletion.
+    pub(crate) async fn run(&self, user: &User, name: &StreamName) -> Result<Reply> {
+        let mut stream = Box::pin(Snapshot::take(user, name)).await?;
+        let outcome = Box::pin(self.execute(name, stream.as_mut())).await;
+
+        if outcome.is_err()
+            && let Some(stream) = &stream
+            && let Err(RedisError::StreamDeleted) = stream.check_exists().await
+        {
+            return Box::pin(self.execute(name, None)).await;
+        }
+        outcome
+    }
+
     /// Returns the reply to the query. `stream` is `None` if the stream does not exist.
     pub(crate) async fn execute(
         &self,

@@ -62,7 +62,10 @@ impl StreamReader {
         let page_bytes = REPLY_BYTES_MAX / readers.len();
         let mut found = Vec::new();
         for reader in readers {
-            let entries = reader.read(user, count, page_bytes).await?;
+            let entries = match reader.read(user, count, page_bytes).await {
+                Err(RedisError::StreamDeleted) => continue,
+                entries => entries?,
+            };
             if !entries.is_empty() {
                 found.push([reader.name.to_reply(), entries.into_reply(user)]);
             }

@@ -69,6 +69,14 @@ impl<'a> Snapshot<'a> {
         Ok(())
     }
 
+    /// Fails with [`RedisError::StreamDeleted`] if the topic is gone, or another has taken its name.
+    pub(crate) async fn check_exists(&self) -> Result<()> {
+        match self.user.find_topic("Read", &self.topic.name).await? {
+            Some(current) if current.id == self.topic.id => Ok(()),
+            _ => Err(RedisError::StreamDeleted),
+        }
+    }
+
     pub(crate) fn topic_id(&self) -> u128 {
         self.topic.id.as_u128()
     }
@@ -121,6 +129,11 @@ impl<'a> Snapshot<'a> {
         let polled = Box::pin(consumer.poll(FETCH_WAIT))
             .await
             .map_err(FeedError::from);
+
+        // The fetch names its topic, so it waits in vain or fails if the stream has been replaced.
+        if !polled.as_ref().is_ok_and(|fetched| !fetched.is_empty()) {
+            self.check_exists().await?;
+        }
 
         // If retention has deleted the records since the snapshot, skip to the new log start.
         if polled.as_ref().is_err_and(FeedError::is_out_of_range) {

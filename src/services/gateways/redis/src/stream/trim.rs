@@ -7,7 +7,7 @@ use tailwater_service::now_ms;
 
 use super::{Added, Counter, EntryId, Snapshot, StreamName};
 use crate::batch::write_batch;
-use crate::error::Result;
+use crate::error::{RedisError, Result};
 use crate::gateway::User;
 use crate::resp::Reply;
 
@@ -72,10 +72,16 @@ impl Trim {
         let removed = counter.count(start..new_start).await?;
         drop(counter);
 
-        let topic = &stream.topic.name;
+        // The offset means nothing in a new stream of the same name. Tailwater rejects the request
+        // in that case, and the check before it narrows the gap on other brokers.
+        stream.check_exists().await?;
+        let topic = &stream.topic;
         let mut client = stream.user.caller.client().await?;
-        let trimmed = Box::pin(client.trim(topic, stream.partition, new_start)).await;
-        stream.user.audited("Delete", topic, trimmed)?;
+        let trimming = client.trim_unless_replaced(topic, stream.partition, new_start);
+        let trimmed = Box::pin(trimming).await;
+        let log_start = stream.user.audited("Delete", &topic.name, trimmed)?;
+        log_start.ok_or(RedisError::StreamDeleted)?;
+
         stream.offsets.start = new_start;
         Ok(removed)
     }
