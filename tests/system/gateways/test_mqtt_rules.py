@@ -219,6 +219,9 @@ def test_commands_manage_and_validate_rules(broker):
         ("publish", "mqtt:a/#/b", "topic filter"),
         ("publish", "mqtt:a/%u-%c", "whole levels"),
         ("create", "mqtt:a", "publish"),
+        ("write", "topic:devices/pump/#", "mqtt:FILTER"),
+        ("read", "topic:shop:*", "--x3A"),
+        ("publish", "topic:messages", "use write and read"),
     ]:
         broker.cli.run("acls", "allow", "pump", operation, resource, status=2, says=says)
 
@@ -390,6 +393,9 @@ def test_client_certificate_names_the_user(broker, own_user, users, cleanup):
     broker.cli.run("acls", "deny", "stolen", "all", "mqtt:#")
     assert closing_reason(stolen) == NOT_AUTHORIZED
     assert open_with("/CN=stolen", devices).connect().reason == NOT_AUTHORIZED
+
+    log = gateway.log.read_text()
+    assert "rejected a client certificate" in log and "rejected an MQTT connection" in log
     gateway.stop()
 
 

@@ -145,7 +145,7 @@ pub(super) fn operation(word: &str) -> Result<Operation, Usage> {
             .map(|operation| operation.name().to_lowercase())
             .collect();
         Usage(format!(
-            "unknown operation `{word}`: expected one of {}",
+            "unknown operation `{word}`: expected one of {}, or for MQTT publish or subscribe",
             names.join(", ")
         ))
     })
@@ -265,8 +265,33 @@ fn add(cluster_args: &ClusterArgs, name: &str, acls: &[Acl]) -> anyhow::Result<(
 }
 
 impl Entry {
+    /// Rejects an ACL that was meant for MQTT or Redis, but would match nothing or grant too much.
+    fn check_protocol(&self, resource: &Resource) -> Result<(), Usage> {
+        let name = &resource.name;
+        if resource.kind != ResourceType::Topic || name.starts_with(MQTT_RULE_PREFIX) {
+            return Ok(());
+        }
+
+        if name.contains(['/', '#', '+', ':']) {
+            return Err(Usage(format!(
+                "no Kafka topic can have the name `{name}`: write an MQTT topic filter as \
+                 mqtt:FILTER, and the `:` of a Redis key as --x3A"
+            )));
+        }
+        let is_mqtt = |word| matches!(normalize(word).as_str(), "PUBLISH" | "SUBSCRIBE");
+        if self.operations.split(',').any(is_mqtt) {
+            return Err(Usage(
+                "publish and subscribe apply to mqtt:FILTER; on a Kafka topic, use write and read"
+                    .to_owned(),
+            ));
+        }
+        Ok(())
+    }
+
     fn add(&self, permission: Permission) -> anyhow::Result<()> {
         let resource = resource(&self.resource)?;
+        self.check_protocol(&resource)?;
+
         let acl = |word| {
             Ok(new_acl(
                 &self.principal_name,

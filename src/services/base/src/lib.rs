@@ -55,6 +55,7 @@ mod context;
 mod credentials;
 mod error;
 mod holdings;
+mod log_throttle;
 mod login;
 mod login_cache;
 mod logins;
@@ -92,6 +93,7 @@ pub use connector::KnownBrokers;
 pub use context::{ServerOptions, ServiceConfig, ServiceContext, client_config};
 pub use credentials::{BEARER, sasl_credentials, supported_mechanisms, token_subject};
 pub use error::{ServiceError, error_response};
+pub use log_throttle::LogThrottle;
 pub use login::LoginId;
 pub use logins::ConnectionAuth;
 pub use memory::{

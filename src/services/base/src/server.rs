@@ -8,7 +8,7 @@
 
 use std::net::IpAddr;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use axum::Router;
@@ -30,6 +30,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
+use crate::LogThrottle;
 use crate::TrustedProxies;
 use crate::socket::{CertifiedName, ClientStream, Socket, SocketHandler};
 use crate::timed_stream::TimedStream;
@@ -192,6 +193,20 @@ async fn handshake(tls: TlsAcceptor, stream: TimedStream) -> std::io::Result<Cli
     Ok(stream)
 }
 
+/// Logs a rejected client certificate as a warning, because its client learns little about why.
+fn log_failed_handshake(address: std::net::IpAddr, error: &std::io::Error) {
+    static REJECTIONS: LazyLock<LogThrottle> = LazyLock::new(LogThrottle::default);
+
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    if matches!(cause, Some(rustls::Error::InvalidCertificate(_)))
+        && let Some(suppressed) = REJECTIONS.admit(tokio::time::Instant::now())
+    {
+        tracing::warn!(%address, %error, suppressed, "rejected a client certificate");
+    } else {
+        tracing::debug!(%address, %error, "TLS handshake failed");
+    }
+}
+
 struct Connection {
     peer: Peer,
     transport: Transport,
@@ -231,7 +246,7 @@ impl Connection {
             None => ClientStream::new(stream),
             Some(tls) => match Box::pin(handshake(tls, stream)).await {
                 Ok(stream) => stream,
-                Err(error) => return tracing::debug!(%error, "TLS handshake failed"),
+                Err(error) => return log_failed_handshake(self.peer.0, &error),
             },
         };
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tailwater_client::{Client, Config, Tokio};
 use tailwater_feed::{Feeds, RouteError, Routes};
-use tailwater_service::{Caller, ServiceContext};
+use tailwater_service::{Caller, LogThrottle, ServiceContext};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -81,6 +81,8 @@ struct Startup {
 pub(crate) struct Gateway {
     pub(crate) environment: Arc<Environment>,
     pub(crate) access: Arc<AccessTable>,
+    /// The limit on log lines about rejected connections.
+    pub(crate) rejection_log: LogThrottle,
     last_startup: Mutex<Option<Startup>>,
 }
 
@@ -109,6 +111,7 @@ impl Gateway {
         Ok(Arc::new(Self {
             access: AccessTable::new(&environment),
             environment,
+            rejection_log: LogThrottle::default(),
             last_startup: Mutex::default(),
         }))
     }

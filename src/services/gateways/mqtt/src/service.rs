@@ -44,7 +44,9 @@ pub struct MqttService;
 /// The reason why the gateway's settings do not suit the Kafka listener that it uses.
 #[derive(Debug, thiserror::Error)]
 enum SetupError {
-    #[error("--mqtt-client-ca needs users, and the services' listener does not use SASL")]
+    #[error(
+        "--mqtt-client-ca needs users, and the services' listener does not use SASL: start with --secure"
+    )]
     CertificatesWithoutSasl,
     #[error(
         "the MQTT gateway needs Kafka credentials of its own: name a client properties file with \

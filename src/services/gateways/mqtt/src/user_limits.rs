@@ -6,15 +6,13 @@
 //! therefore cannot starve a user with one.
 
 use std::sync::Mutex;
-use std::time::Duration;
 
-use tailwater_service::lock;
+use tailwater_service::LogThrottle;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 /// The most connections of one user that can be in Tokio's run queue for a turn.
 const TURNS_MAX: usize = 2;
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The state of a rate limit, in which each packet uses up a span of time.
 pub(crate) struct RateClock {
@@ -22,13 +20,6 @@ pub(crate) struct RateClock {
     pub(crate) used_until: Instant,
     /// The time until which no message is written, because the broker has rejected others.
     pub(crate) writes_paused_until: Option<Instant>,
-}
-
-/// The state of the limit on log lines.
-struct LogThrottle {
-    next_line_at: Instant,
-    /// The number of lines suppressed since the last line.
-    suppressed: u64,
 }
 
 impl Default for RateClock {
@@ -44,7 +35,7 @@ impl Default for RateClock {
 pub(crate) struct UserLimits {
     pub(crate) clock: Mutex<RateClock>,
     turns: Semaphore,
-    log: Mutex<LogThrottle>,
+    log: LogThrottle,
 }
 
 impl Default for UserLimits {
@@ -52,10 +43,7 @@ impl Default for UserLimits {
         Self {
             clock: Mutex::default(),
             turns: Semaphore::new(TURNS_MAX),
-            log: Mutex::new(LogThrottle {
-                next_line_at: Instant::now(),
-                suppressed: 0,
-            }),
+            log: LogThrottle::default(),
         }
     }
 }
@@ -70,13 +58,7 @@ impl UserLimits {
 
     /// Returns the number of lines that were suppressed before this one, or `None` to suppress it.
     pub(crate) fn admit_log_line(&self, now: Instant) -> Option<u64> {
-        let mut log = lock(&self.log);
-        if now < log.next_line_at {
-            log.suppressed += 1;
-            return None;
-        }
-        log.next_line_at = now + LOG_INTERVAL;
-        Some(std::mem::take(&mut log.suppressed))
+        self.log.admit(now)
     }
 }
 
@@ -100,13 +82,5 @@ mod tests {
         }
         let order = tasks.join_all().await;
         assert!(order[..10].iter().any(|user| !Arc::ptr_eq(user, &greedy)));
-    }
-
-    #[test]
-    fn suppressed_log_lines_are_counted() {
-        let limits = UserLimits::default();
-        let now = Instant::now();
-        let admitted = [now, now, now, now + LOG_INTERVAL].map(|at| limits.admit_log_line(at));
-        assert_eq!(admitted, [Some(0), None, None, Some(2)]);
     }
 }

@@ -217,6 +217,18 @@ impl Device {
     /// subscribe to it.
     pub(crate) fn authorize_read(&self, pattern: &str) -> Result<Vec<Arc<str>>> {
         let decision = self.policy()?.check_subscribe(self.routes(), pattern);
+        if let Err(error @ MqttError::NotAuthorized(_)) = &decision
+            && let Some(suppressed) = self.limits().admit_log_line(Instant::now())
+        {
+            tracing::warn!(
+                client_id = &*self.client_id,
+                user = self.caller.owner(),
+                filter = format!("{pattern:.200}"),
+                %error,
+                suppressed,
+                "rejected an MQTT subscription"
+            );
+        }
         self.audited("Read", pattern, decision)
     }
 

@@ -21,6 +21,7 @@ use super::admission::SessionAdmission;
 use super::aliases::ALIASES_MAX;
 use super::inbound::RECEIVE_MAX;
 use super::outbox::Outbox;
+use super::peer::truncated;
 use super::subscriptions::Subscriptions;
 use super::{Connection, Peer};
 use crate::access::{Device, Origin, is_bridge_state};
@@ -66,12 +67,14 @@ pub(super) async fn open(
         let read = timeout(CONNECT_TIMEOUT, read_connect(&mut transport, &mut outbox));
         let FirstPacket { connect, bytes } = read.await.map_err(|_| MqttError::KeepAlive)??;
         let client_id = client_id_of(&connect)?;
+        let log_denial = |error: &MqttError| log_denial(&gateway, &connect, &origin, error);
         let authenticated = authenticate(&gateway, &connect, &client_id, &origin, permit);
-        let device = Box::pin(authenticated).await?;
+        let device = Box::pin(authenticated).await.inspect_err(log_denial)?;
         if let Some(until) = device.charge(bytes, Instant::now()) {
             sleep_until(until).await;
         }
-        Box::pin(accept(&gateway, &connect, client_id, device, &mut outbox)).await
+        let accepted = Box::pin(accept(&gateway, &connect, client_id, device, &mut outbox));
+        accepted.await.inspect_err(log_denial)
     };
 
     match accept.await {
@@ -86,6 +89,24 @@ pub(super) async fn open(
             transport.close(outbox.ready).await;
             None
         }
+    }
+}
+
+/// Logs why a client's credentials or permissions do not suffice, which MQTT 3.1.1 cannot tell it.
+fn log_denial(gateway: &Gateway, connect: &Connect, origin: &Origin, error: &MqttError) {
+    if matches!(
+        error,
+        MqttError::NotAuthorized(_) | MqttError::BadCredentials
+    ) && let Some(suppressed) = gateway.rejection_log.admit(Instant::now())
+    {
+        tracing::warn!(
+            client_id = truncated(&connect.client_id),
+            user = connect.username.as_deref().map(truncated),
+            address = %origin.address,
+            %error,
+            suppressed,
+            "rejected an MQTT connection"
+        );
     }
 }
 

@@ -116,6 +116,6 @@ impl Peer {
     }
 }
 
-fn truncated(text: &str) -> &str {
+pub(super) fn truncated(text: &str) -> &str {
     &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]
 }
