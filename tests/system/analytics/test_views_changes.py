@@ -181,11 +181,11 @@ def test_rebuild_switches_to_other_topics_through_kills(broker, service, views, 
     kills = 0
 
     def has_switched(status):
-        # Each worker is killed after its first commit that the status shows.
+        # Each worker is killed after its first commit that the status shows. The delay before a restart doubles.
         nonlocal kills, last_commit
         if status["state"] == "running" and "rebuild" not in status:
             return True
-        if status["last_commit_ms"] != last_commit and kills < 8:
+        if status["last_commit_ms"] != last_commit and kills < 6:
             last_commit, kills = status["last_commit_ms"], kills + 1
             broker.produce(new, [{"g": "g0", "n": -kills}])
             signal_workers(service, signal.SIGKILL)
