@@ -3,8 +3,11 @@
 Each has its own network, mount and PID namespaces, so it sends no traffic outside them and leaves no process behind.
 """
 
+import contextlib
+
 import pytest
 
+from system.deploy import kubernetes, node
 from system.harness.tools import tool
 
 TOOLS = ["helm", "docker-compose", "prometheus", "promtool", "etcd", "kube-apiserver", "kube-controller-manager"]
@@ -21,3 +24,14 @@ def installed_tools(request):
     if request.node.get_closest_marker("slow"):
         for name in TOOLS:
             tool(name)
+    if request.node.get_closest_marker("kubelet"):
+        if reason := node.obstacle():
+            pytest.fail(f"not tested, because this machine cannot run a kubelet: {reason}", pytrace=False)
+        kubernetes.install()
+
+
+@pytest.fixture
+def k8s(work):
+    """A `Kubernetes` without images and nodes. Mark the test's module with `kubelet`."""
+    with contextlib.closing(kubernetes.Kubernetes(work)) as cluster:
+        yield cluster

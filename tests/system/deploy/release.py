@@ -147,7 +147,7 @@ def install(work, values, secrets=None):
     return release
 
 
-def certificate(work, names):
+def certificate(work, names, addresses=()):
     """Returns the files of a TLS Secret."""
     request = [
         "openssl",
@@ -161,12 +161,12 @@ def certificate(work, names):
         "-days",
         "1",
     ]
-    run(*request, "-subj", "/CN=CA", "-keyout", "ca.key", "-out", "ca.crt", cwd=work)
+    run(*request, "-subj", "/CN=CA", "-addext", "keyUsage=keyCertSign", "-keyout", "ca.key", "-out", "ca.crt", cwd=work)
     extensions = [
         "-addext",
         "basicConstraints=CA:FALSE",
         "-addext",
-        "subjectAltName=" + ",".join(f"DNS:{name}" for name in names),
+        "subjectAltName=" + ",".join([f"DNS:{name}" for name in names] + [f"IP:{address}" for address in addresses]),
     ]
     run(
         *request,

@@ -14,15 +14,29 @@ from pathlib import Path
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tailwater"
 CONDA_PACKAGES = {
     "actionlint": ("actionlint", "1.7.12"),
+    "coredns": ("coredns", "1.8.4"),
     "docker-compose": ("docker-compose", "5.5.1"),
     "etcd": ("etcd", "3.4.16"),
     "helm": ("kubernetes-helm", "4.2.0"),
     "kube-apiserver": ("kubernetes-server", "1.34.3"),
     "kube-controller-manager": ("kubernetes-server", "1.34.3"),
+    "kube-proxy": ("kubernetes-server", "1.34.3"),
+    "kube-scheduler": ("kubernetes-server", "1.34.3"),
+    "kubectl": ("kubernetes-client", "1.34.3"),
+    "kubelet": ("kubernetes-server", "1.34.3"),
     "lychee": ("lychee", "0.23.0"),
     "mdbook": ("mdbook", "0.5.2"),
     "syft": ("syft", "1.44.0"),
     "weed": ("seaweedfs", "4.18"),
+}
+# The package of each program, and its path there.
+DEBIAN_PACKAGES = {
+    "busybox": ("busybox-static", "bin/busybox"),
+    "containerd": ("containerd", "usr/bin/containerd"),
+    "prometheus": ("prometheus", "usr/bin/prometheus"),
+    "promtool": ("prometheus", "usr/bin/promtool"),
+    "ptp": ("containernetworking-plugins", "usr/lib/cni/ptp"),
+    "runc": ("runc", "usr/sbin/runc"),
 }
 
 
@@ -38,7 +52,7 @@ def run(*command, **options):
 
 @functools.cache
 def tool(name):
-    """Returns the path of prometheus, promtool or one of CONDA_PACKAGES, installing it if it is not on the PATH."""
+    """Returns the path of a program in the tables above, installing it if it is not on the PATH."""
     return shutil.which(name) or (from_conda_forge(name) if name in CONDA_PACKAGES else from_debian(name))
 
 
@@ -54,19 +68,21 @@ def from_conda_forge(name):
 
 def from_debian(name):
     """Unpacks Debian's package, because installing it would start a service."""
-    path = CACHE / "prometheus/usr/bin" / name
+    main_package, member = DEBIAN_PACKAGES[name]
+    prefix = CACHE / main_package
+    path = prefix / member
     # promtool has its own package since Debian 13.
-    for package in ("prometheus", name):
+    for package in (main_package, name):
         if path.exists():
             break
         if not shutil.which("apt-get"):
-            sys.exit(f"missing: {name}; install Prometheus")
+            sys.exit(f"missing: {name}; install {main_package}")
         CACHE.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory() as work:
             if os.geteuid() == 0:
                 run("apt-get", "update", "-qq")
             run("apt-get", "download", package, cwd=work)
-            run("dpkg-deb", "--extract", *Path(work).glob("*.deb"), CACHE / "prometheus")
+            run("dpkg-deb", "--extract", *Path(work).glob("*.deb"), prefix)
     return path
 
 
