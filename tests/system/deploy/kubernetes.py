@@ -13,11 +13,13 @@ import http.client
 import os
 import threading
 import traceback
+from pathlib import Path
 
 from system import ROOT
 from system.deploy import node
 from system.deploy.chart import NAMESPACE
 from system.deploy.control_plane import SERVICE_NETWORK, ControlPlane
+from system.deploy.release import PATIENT
 from system.deploy.volumes import Provisioner
 from system.harness import network
 from system.harness.tools import from_debian, run, tool
@@ -25,6 +27,12 @@ from system.harness.waiting import wait_until
 
 ZONES = ["zone-a", "zone-b", "zone-c"]
 SYNC_INTERVAL_S = 1
+# Values of the chart with which several brokers fit on a small and busy machine.
+SMALL_BROKERS = {
+    "config": {**PATIENT, "wal-size": "32MiB", "disk-reserve": "32MiB"},
+    "resources": {"requests": {"cpu": "200m", "memory": "768Mi"}, "limits": {"cpu": 1, "memory": "768Mi"}},
+    "minReadySeconds": 0,
+}
 COREFILE = """
 . {
     kubernetes cluster.local {
@@ -78,12 +86,12 @@ class Kubernetes(ControlPlane):
         run("umoci", "config", image, "--config.entrypoint=/sleep", "--config.cmd=infinity")
         run("tar", "-cf", self.images / "pause.tar", "-C", layout, ".")
 
-    def build_image(self, binary, tag, name="tailwater"):
-        """Builds NAME:TAG with packaging/image, without the debug information that every node would have to unpack."""
-        stripped = self.images / name
+    def build_image(self, binary, tag, *flags):
+        """Builds an image with packaging/image, without the debug information that every node would have to unpack."""
+        stripped = self.images / Path(binary).name
         run("strip", "-o", stripped, binary)
         environment = {**os.environ, "SOURCE_DATE_EPOCH": "0"}
-        run(ROOT / "packaging/image", stripped, tag, self.images / f"{name}-{tag}.tar", env=environment)
+        run(ROOT / "packaging/image", *flags, stripped, tag, f"{stripped}-{tag}.tar", env=environment)
         stripped.unlink()
 
     def add_nodes(self, count, kubelet_settings=None):
