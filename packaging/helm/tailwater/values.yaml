@@ -132,6 +132,10 @@ monitoring:
     enabled: false
     labels: {grafana_dashboard: "1"}
 
+# The pod label that holds a broker's rack. Since version 1.35, Kubernetes copies topology.kubernetes.io/zone from a
+# node to its pods.
+rackLabel: ""
+
 # "required" keeps a cluster's pods on different Kubernetes nodes. "preferred" also works with fewer nodes.
 antiAffinity: required
 nodeAffinity: {}

@@ -11,6 +11,7 @@ use kafka_protocol::messages::alter_client_quotas_request::{EntityData, EntryDat
 use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
 use kafka_protocol::messages::describe_acls_response::{AclDescription, DescribeAclsResource};
+use kafka_protocol::messages::describe_client_quotas_request::ComponentData;
 use kafka_protocol::messages::{
     AlterClientQuotasRequest, CreateAclsRequest, DeleteAclsRequest, DescribeAclsRequest,
     DescribeAclsResponse, DescribeClientQuotasRequest, DescribeClusterRequest,
@@ -83,7 +84,16 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the user is not authorized or the cluster has no authorizer.
     pub async fn acls(&mut self) -> Result<Vec<Acl>, Error> {
-        let request = |_| describe_acls_request(ANY);
+        self.acls_of(None).await
+    }
+
+    /// Like [`Client::acls`], but lists only the ACLs that name `principal`, such as `User:alice`,
+    /// if it is given.
+    ///
+    /// # Errors
+    /// Fails if the user is not authorized or the cluster has no authorizer.
+    pub async fn acls_of(&mut self, principal: Option<&str>) -> Result<Vec<Acl>, Error> {
+        let request = |_| describe_acls_request(ANY).with_principal_filter(principal.map(text));
         decode_acls(&self.request_controller(3, request).await?)
     }
 
@@ -182,7 +192,28 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the user is not authorized.
     pub async fn quotas(&mut self) -> Result<Vec<(QuotaEntity, Vec<(String, f64)>)>, Error> {
-        let request = |_| DescribeClientQuotasRequest::default();
+        self.quotas_of(None).await
+    }
+
+    /// Like [`Client::quotas`], but lists only the entity that consists of `user` alone, if it is
+    /// given.
+    ///
+    /// # Errors
+    /// Fails if the user is not authorized.
+    pub async fn quotas_of(
+        &mut self,
+        user: Option<&str>,
+    ) -> Result<Vec<(QuotaEntity, Vec<(String, f64)>)>, Error> {
+        let component = user.map(|user| {
+            ComponentData::default()
+                .with_entity_type(text("user"))
+                .with_match(Some(text(user)))
+        });
+        let request = |_| {
+            DescribeClientQuotasRequest::default()
+                .with_components(Vec::from_iter(component.clone()))
+                .with_strict(user.is_some())
+        };
         let response = self.request_controller(1, request).await?;
         let error_message = response.error_message.as_deref();
         Error::check(response.error_code, error_message, || {

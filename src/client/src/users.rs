@@ -51,7 +51,19 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the user is not authorized.
     pub async fn credentials(&mut self) -> Result<Vec<ScramCredentialInfo>, Error> {
-        let request = |_| DescribeUserScramCredentialsRequest::default().with_users(None);
+        self.credentials_of(None).await
+    }
+
+    /// Lists the SCRAM credentials of `user`, or of all users. An unknown user has none.
+    ///
+    /// # Errors
+    /// Fails if the caller is not authorized.
+    pub async fn credentials_of(
+        &mut self,
+        user: Option<&str>,
+    ) -> Result<Vec<ScramCredentialInfo>, Error> {
+        let users = user.map(|user| vec![UserName::default().with_name(text(user))]);
+        let request = |_| DescribeUserScramCredentialsRequest::default().with_users(users.clone());
         let response = self.request_controller(0, request).await?;
         let error_message = response.error_message.as_deref();
         Error::check(response.error_code, error_message, || {

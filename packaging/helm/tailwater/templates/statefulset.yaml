@@ -84,6 +84,10 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: TAILWATER_NODE_ID
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
+            {{- with .Values.rackLabel }}
+            - name: TAILWATER_RACK
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['{{ . }}']"}}
+            {{- end }}
             - name: TAILWATER_LISTEN
               value: INTERNAL://0.0.0.0:9092{{ if .Values.external.enabled }},EXTERNAL://0.0.0.0:9094{{ end }}
             # Kubernetes expands $(...). The broker expands ${...}, to a file of the ConfigMap.

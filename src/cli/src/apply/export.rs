@@ -22,7 +22,7 @@ use super::file::{
     TopicEntry, Values,
 };
 use super::spec::Limits;
-use super::state::{ClusterState, fenced_broker_warnings, is_secret, managed_values};
+use super::state::{ApplyScope, ClusterState, fenced_broker_warnings, is_secret, managed_values};
 use super::{jobs, links, schemas, users};
 use crate::{acls, quotas};
 
@@ -50,7 +50,7 @@ pub(super) fn run(
     connectors: Option<ConnectorEntries>,
     is_json: bool,
 ) -> anyhow::Result<()> {
-    let state = ClusterState::read(client, None)?;
+    let state = ClusterState::read(client, None, &ApplyScope::Cluster)?;
 
     // Warn of whatever the file will lack. A service's internal topic shows that the cluster uses
     // that service.

@@ -47,8 +47,9 @@ use self::change::Change;
 use self::origin::Origin;
 use self::plan::Plan;
 use self::reconciler::{Reconciler, Services};
-pub use self::remote::apply_remote_file;
+pub use self::remote::{apply_remote_file, apply_within};
 use self::spec::{Problem, Spec};
+pub use self::state::ApplyScope;
 use super::analytics::AnalyticsArgs;
 use super::output::ClusterArgs;
 use super::registry::RegistryArgs;
@@ -183,6 +184,7 @@ impl Apply {
         let reconciler = Reconciler {
             spec: &spec,
             options: self.options(),
+            scope: &ApplyScope::Cluster,
             caller: lockout::caller(&self.cluster_args.target.config()?),
             services: self,
         };

@@ -26,7 +26,7 @@ use tailwater_terminal::counted;
 use super::change::{Action, Change};
 use super::plan::Plan;
 use super::spec::{Problem, Spec};
-use super::state::{ClusterState, fenced_broker_warnings};
+use super::state::{ApplyScope, ClusterState, fenced_broker_warnings};
 use super::{connectors, jobs, links, origin, schemas, users};
 
 /// How long to wait for the brokers to report the applied changes.
@@ -49,6 +49,7 @@ pub(super) trait Services {
 pub(super) struct Reconciler<'a> {
     pub(super) spec: &'a Spec,
     pub(super) options: ApplyOptions,
+    pub(super) scope: &'a ApplyScope,
     /// The principal of the client, if it is known.
     pub(super) caller: Option<String>,
     pub(super) services: &'a dyn Services,
@@ -61,7 +62,7 @@ impl Reconciler<'_> {
         let prunes = self.options.prune;
         let caller = self.caller.as_deref();
 
-        let state = ClusterState::read(client, Some(spec))?;
+        let state = ClusterState::read(client, Some(spec), self.scope)?;
         let mut plan = Plan::new(spec, &state, prunes, caller);
 
         // Mirrors belong to their links, so they are never pruned as topics.
@@ -88,7 +89,7 @@ impl Reconciler<'_> {
         }
         jobs::order(&mut plan.changes);
         if let Some(desired) = &spec.users {
-            users::plan(client, desired, prunes, caller, &mut plan)?;
+            users::plan(client, desired, self.scope, prunes, caller, &mut plan)?;
         }
 
         // A view's topic is deleted only together with the view. If the service is not available,

@@ -18,7 +18,7 @@ use tailwater_terminal::{Usage, counted, one_line};
 use super::change::Change;
 use super::origin::Origin;
 use super::reconciler::{self, Reconciler, Services};
-use super::{Source, lockout};
+use super::{ApplyScope, Source, lockout};
 
 impl Services for ApplyTarget {
     fn registry(&self) -> anyhow::Result<RegistryClient> {
@@ -48,8 +48,18 @@ pub fn apply_remote_file(
     options: ApplyOptions,
     target: &ApplyTarget,
 ) -> ApplyReport {
+    apply_within(&ApplyScope::Cluster, request, options, target)
+}
+
+/// Like [`apply_remote_file`], but reads and prunes only within `scope`.
+pub fn apply_within(
+    scope: &ApplyScope,
+    request: &ApplyRequest,
+    options: ApplyOptions,
+    target: &ApplyTarget,
+) -> ApplyReport {
     let mut report = ApplyReport::default();
-    let verdict = run(request, options, target, &mut report)
+    let verdict = run(scope, request, options, target, &mut report)
         .unwrap_or_else(|error| Verdict::new(status_of(&error), format!("{error:#}")));
     report.status = verdict.status;
     report.message = verdict.message;
@@ -82,6 +92,7 @@ impl Verdict {
 
 /// Returns the verdict, and fills in the rest of `report` as far as it gets.
 fn run(
+    scope: &ApplyScope,
     request: &ApplyRequest,
     options: ApplyOptions,
     target: &ApplyTarget,
@@ -95,6 +106,7 @@ fn run(
     let reconciler = Reconciler {
         spec: &spec,
         options,
+        scope,
         caller: lockout::caller(&target.kafka),
         services: target,
     };

@@ -13,9 +13,33 @@ use tailwater_metadata::config::{CORDON_CONFIG, MAINTENANCE_CONFIG};
 use tailwater_settings::client::BlockingClient;
 
 use super::spec::{Limits, Spec, is_broker_topic};
-use crate::configs;
+use crate::{TOPIC_UNKNOWN, configs};
 
 const SECURITY_DISABLED: i16 = 54;
+
+/// The part of a cluster that `apply` reads, and so the part that it can prune.
+///
+/// With `Topic("orders")`, pruning removes the configuration values of `orders` that the file does
+/// not list, or `orders` itself if the file does not list it, but no other topic. The cost does not
+/// depend on the size of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ApplyScope {
+    /// Everything.
+    Cluster,
+    /// One topic. The file must list no other.
+    Topic(String),
+    /// One user's credentials, ACLs and quotas. The file must list those of no other.
+    User(String),
+}
+
+impl ApplyScope {
+    pub(super) fn user(&self) -> Option<&str> {
+        match self {
+            Self::User(name) => Some(name),
+            _ => None,
+        }
+    }
+}
 
 #[derive(Debug, Default)]
 pub(super) struct TopicState {
@@ -74,11 +98,15 @@ pub(super) fn fenced_broker_warnings(client: &mut BlockingClient) -> anyhow::Res
 
 impl ClusterState {
     /// Reads the sections that `spec` manages, or everything if it is `None`.
-    pub(super) fn read(client: &mut BlockingClient, spec: Option<&Spec>) -> anyhow::Result<Self> {
+    pub(super) fn read(
+        client: &mut BlockingClient,
+        spec: Option<&Spec>,
+        scope: &ApplyScope,
+    ) -> anyhow::Result<Self> {
         let mut state = Self::default();
         if spec.is_none_or(|spec| spec.topics.is_some()) {
             let listed = spec.and_then(|spec| spec.topics.as_ref());
-            state.read_topics(client, |name| {
+            state.read_topics(client, scope, |name| {
                 listed.is_none_or(|listed| listed.contains_key(name))
             })?;
         }
@@ -95,14 +123,15 @@ impl ClusterState {
         }
 
         if spec.is_none_or(|spec| spec.acls.is_some()) {
-            state.acls = match block_on(client.acls()) {
+            let principal = scope.user().map(|name| format!("User:{name}"));
+            state.acls = match block_on(client.acls_of(principal.as_deref())) {
                 Err(error) if error.code() == Some(SECURITY_DISABLED) => None,
                 acls => Some(acls?.into_iter().collect()),
             };
         }
 
         if spec.is_none_or(|spec| spec.quotas.is_some()) {
-            for (mut entity, limits) in block_on(client.quotas())? {
+            for (mut entity, limits) in block_on(client.quotas_of(scope.user()))? {
                 entity.sort_unstable();
                 state.quotas.insert(entity, limits.into_iter().collect());
             }
@@ -113,10 +142,15 @@ impl ClusterState {
     fn read_topics(
         &mut self,
         client: &mut BlockingClient,
+        scope: &ApplyScope,
         is_listed: impl Fn(&str) -> bool,
     ) -> anyhow::Result<()> {
-        let mut topics = block_on(client.describe(None))?.topics;
-        topics.retain(|name, _| !is_broker_topic(name));
+        let cluster = match scope {
+            ApplyScope::Topic(name) => block_on(client.describe(Some(&[name])))?,
+            _ => block_on(client.describe(None))?,
+        };
+        let mut topics = cluster.topics;
+        topics.retain(|name, topic| !is_broker_topic(name) && topic.error != TOPIC_UNKNOWN);
 
         // Read the configurations of only the listed topics.
         let names = topics.keys().map(|name| &**name);

@@ -22,6 +22,7 @@ use super::file::UserEntries;
 use super::origin::Origin;
 use super::plan::Plan;
 use super::spec::{Problem, to_path};
+use super::state::ApplyScope;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -125,9 +126,12 @@ pub(super) fn is_generated(name: &str) -> bool {
     site_of_user(name).is_some() || name == "tailwater-services"
 }
 
-fn read(client: &mut BlockingClient) -> Result<BTreeMap<String, Credentials>, Error> {
+fn read(
+    client: &mut BlockingClient,
+    scope: &ApplyScope,
+) -> Result<BTreeMap<String, Credentials>, Error> {
     let mut users = BTreeMap::<_, Credentials>::new();
-    for info in block_on(client.credentials())? {
+    for info in block_on(client.credentials_of(scope.user()))? {
         if let Some(mechanism) = info.mechanism {
             users
                 .entry(info.user)
@@ -140,7 +144,7 @@ fn read(client: &mut BlockingClient) -> Result<BTreeMap<String, Credentials>, Er
 
 /// Returns the section, with only the names, if there are users.
 pub(super) fn export(client: &mut BlockingClient) -> Result<Option<UserEntries>, Error> {
-    let mut users = match read(client) {
+    let mut users = match read(client, &ApplyScope::Cluster) {
         Err(Error::Unsupported { .. }) => return Ok(None),
         users => users?,
     };
@@ -156,6 +160,7 @@ pub(super) fn export(client: &mut BlockingClient) -> Result<Option<UserEntries>,
 pub(super) fn plan(
     client: &mut BlockingClient,
     desired: &UserSpecs,
+    scope: &ApplyScope,
     prunes: bool,
     caller: Option<&str>,
     plan: &mut Plan,
@@ -168,7 +173,7 @@ pub(super) fn plan(
         .map(str::to_owned);
 
     // Remove each listed user from `current`, so that only the unlisted users remain.
-    let mut current = read(client)?;
+    let mut current = read(client, scope)?;
     let mut first = Vec::new();
     let mut own = None;
     for (name, spec) in desired {

@@ -12,7 +12,7 @@ use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use serde_json::json;
 use tailwater_client::{
-    Client, ConfigChange, Partition, Quorum, QuorumMember, Thread, TopicPartition, block_on,
+    Client, ConfigChange, Error, Partition, Quorum, QuorumMember, Thread, TopicPartition, block_on,
 };
 use tailwater_metadata::config::STORAGE_MODE_CONFIG;
 use tailwater_metadata::planner::Goal;
@@ -26,6 +26,33 @@ use super::snapshot::{self, CORDONED, MAINTENANCE, Snapshot};
 use crate::output::ClusterArgs;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The value of [`CORDONED`] that cordons all of a broker's log directories.
+const ALL_DIRECTORIES: &str = "*";
+
+/// Returns whether a broker is cordoned, so that it gets no new replicas (KIP-1066).
+///
+/// # Errors
+/// Fails if the broker is not running.
+pub fn is_cordoned(client: &mut BlockingClient, id: i32) -> Result<bool, Error> {
+    let configs = block_on(client.broker_configs(id, &[CORDONED]))?;
+    Ok(configs
+        .get(CORDONED)
+        .is_some_and(|value| value == ALL_DIRECTORIES))
+}
+
+/// Cordons a broker, or lets it get new replicas again.
+///
+/// # Errors
+/// Fails if the broker is not running.
+pub fn set_cordoned(client: &mut BlockingClient, id: i32, is_cordoned: bool) -> Result<(), Error> {
+    let change = if is_cordoned {
+        ConfigChange::Set(CORDONED.to_owned(), ALL_DIRECTORIES.to_owned())
+    } else {
+        ConfigChange::Reset(CORDONED.to_owned())
+    };
+    block_on(client.alter_broker_configs(Some(id), &[change]))
+}
 
 /// Arguments of `cluster decommission`.
 #[derive(Debug, Args)]
@@ -109,9 +136,7 @@ impl Decommission {
         config.bootstrap = others.map(|(_, broker)| broker.addr.clone()).collect();
         let client = &mut block_on(Client::connect(Thread::default(), config))?;
         if is_running {
-            // The value `*` cordons all of the broker's log directories.
-            let cordon = ConfigChange::Set(CORDONED.to_owned(), "*".to_owned());
-            block_on(client.alter_broker_configs(Some(id), &[cordon]))?;
+            set_cordoned(client, id, true)?;
         }
 
         removal.moves.run(client, self.options)?;

@@ -22,10 +22,12 @@ use tailwater_metadata::planner::Goal;
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::notice;
 
+pub use self::brokers::{is_cordoned, set_cordoned};
 pub(crate) use self::expected::ExpectedBrokers;
 pub(crate) use self::health::check_health;
+pub use self::mover::advance_moves;
 use self::mover::{MoveOptions, Moves};
-use self::snapshot::Snapshot;
+pub use self::snapshot::Snapshot;
 use super::output::ClusterArgs;
 
 /// The `cluster` subcommands.

@@ -19,7 +19,7 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use signal_hook::consts::{SIGINT, SIGTERM};
-use tailwater_client::{Partition, TopicPartition, block_on};
+use tailwater_client::{Partition, Reassignment, TopicPartition, block_on};
 use tailwater_metadata::planner::{Goal, LoadGoal};
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::table::{Column, Row};
@@ -35,6 +35,8 @@ const BATCH_PARTITIONS_MAX: usize = 200;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a broker's metadata may take to show a change.
 pub(super) const METADATA_DELAY_MAX: Duration = Duration::from_secs(15);
+/// How long a running broker's metadata normally takes, at most, to show a change.
+const SETTLING_TIME: Duration = Duration::from_secs(2);
 /// How often progress is printed if there is no terminal for the progress bar.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -254,6 +256,47 @@ impl Moves {
         outcome.context(stopped)?;
         elect(client, &self.elections)
     }
+}
+
+/// Takes the next step towards `goal` without waiting for it, and returns the number of partitions
+/// that are known to need a move. A caller repeats this until it returns 0.
+///
+/// A step starts a batch of moves, or removes the throttle and elects leaders after the last one.
+/// All progress is in the cluster, so another process can take the next step. `throttle` is in
+/// bytes per second and broker, or 0 for no limit.
+///
+/// # Errors
+/// Fails if a request fails, or if the goal cannot be reached, such as for lack of brokers.
+pub fn advance_moves(
+    client: &mut BlockingClient,
+    goal: Goal<'_>,
+    throttle: ByteSize,
+) -> anyhow::Result<usize> {
+    // Let the current batch finish, unless it copies to a broker that is now to be drained.
+    let earlier = Snapshot::read(client)?;
+    let copies_to_drained = |ongoing: &Reassignment| match goal {
+        Goal::Drain(drained) => ongoing.adding.iter().any(|id| drained.contains(id)),
+        _ => false,
+    };
+    let ongoing = &earlier.reassignments;
+    if !ongoing.is_empty() && !ongoing.values().any(copies_to_drained) {
+        return Ok(ongoing.len());
+    }
+
+    // The metadata can still have the extra replicas of a reassignment that has just ended, and a
+    // plan would keep them. So read the cluster again once it has settled.
+    std::thread::sleep(SETTLING_TIME);
+    let snapshot = Snapshot::read(client)?;
+    let mut plan = Moves::plan(client, &snapshot, goal)?;
+
+    if plan.moves.is_empty() {
+        plan.throttle.remove(client)?;
+        elect(client, &plan.elections)?;
+    } else {
+        let batch = &plan.moves[..plan.moves.len().min(BATCH_PARTITIONS_MAX)];
+        start_batch(client, batch, &mut plan.throttle, MoveOptions { throttle })?;
+    }
+    Ok(plan.moves.len())
 }
 
 /// Throttles the moves of `batch` and starts their reassignments.

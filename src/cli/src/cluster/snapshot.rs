@@ -16,11 +16,13 @@ pub(super) const MAINTENANCE: &str = "broker.maintenance";
 pub(super) const CORDONED: &str = "cordoned.log.dirs";
 
 /// The brokers, partitions and reassignments of a cluster.
-pub(super) struct Snapshot {
+pub struct Snapshot {
     /// The unfenced brokers and all topics.
-    pub(super) cluster: Cluster,
-    pub(super) fenced: BTreeMap<i32, Broker>,
-    pub(super) reassignments: BTreeMap<TopicPartition, Reassignment>,
+    pub cluster: Cluster,
+    /// The registered brokers that are not running.
+    pub fenced: BTreeMap<i32, Broker>,
+    /// The ongoing reassignments.
+    pub reassignments: BTreeMap<TopicPartition, Reassignment>,
 }
 
 /// Returns the partitions of all topics in `cluster`.
@@ -43,7 +45,11 @@ pub(super) fn without(ids: &[i32], removed: &[i32]) -> Vec<i32> {
 }
 
 impl Snapshot {
-    pub(super) fn read(client: &mut BlockingClient) -> Result<Self, Error> {
+    /// Reads the cluster's current state.
+    ///
+    /// # Errors
+    /// Fails if no broker responds, or the user is not authorized.
+    pub fn read(client: &mut BlockingClient) -> Result<Self, Error> {
         // Read the reassignments first. In the other order, the metadata could have the extra
         // replicas of a reassignment that has ended and is no longer listed.
         let reassignments = block_on(client.reassignments())?;
@@ -54,7 +60,8 @@ impl Snapshot {
         })
     }
 
-    pub(super) fn partitions(&self) -> impl Iterator<Item = (TopicPartition, &Partition)> {
+    /// Returns the partitions of all topics.
+    pub fn partitions(&self) -> impl Iterator<Item = (TopicPartition, &Partition)> {
         partitions(&self.cluster)
     }
 

@@ -117,6 +117,13 @@ impl ServerConfig {
             .collect()
     }
 
+    /// Returns the node's rack. An empty `broker.rack` means none, which is what Kubernetes sets
+    /// from a label that a pod lacks.
+    pub(crate) fn rack(&self) -> Option<String> {
+        let rack = self.broker.get("broker.rack");
+        rack.filter(|rack| !rack.is_empty()).cloned()
+    }
+
     /// Builds the advertised broker for a shard that is bound to `addr`.
     fn node(
         &self,
@@ -134,7 +141,7 @@ impl ServerConfig {
             id,
             host: StrBytes::from(host),
             port,
-            rack: self.broker.get("broker.rack").cloned().map(StrBytes::from),
+            rack: self.rack().map(StrBytes::from),
         }
     }
 

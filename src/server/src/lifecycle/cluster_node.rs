@@ -328,7 +328,7 @@ impl ShardMain {
         let cluster = self.cluster();
         ClusterInfo {
             node_id: config.node_id,
-            rack: config.broker.get("broker.rack").cloned(),
+            rack: config.rack(),
             listener: ListenerInfo {
                 name: cluster.security.listener.name.clone(),
                 protocol: cluster.security.listener.protocol,
