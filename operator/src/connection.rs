@@ -11,7 +11,7 @@ use tailwater_apply_api::ApplyTarget;
 use tailwater_client::security::Scram;
 use tailwater_client::security::tls::{self, ClientTls, Keystore};
 use tailwater_client::{Client, Config, SaslCredentials, Thread, block_on};
-use tailwater_schema::RegistryClient;
+use tailwater_schema::{RegistryClient, rest};
 
 use crate::context::{Error, OPERATOR_NAME};
 
@@ -112,7 +112,8 @@ impl Connection {
         }
         if let Some(url) = &self.endpoints.analytics_url {
             let client = AnalyticsClient::new(url, trust.as_ref()).map_err(unavailable)?;
-            target.analytics = Some(client.with_credentials(credentials));
+            let header = credentials.and_then(rest::authorization);
+            target.analytics = Some(client.with_authorization(header));
         }
         Ok(target)
     }
