@@ -25,11 +25,10 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Secret};
-use kube::api::{ListParams, Patch, PatchParams};
+use kube::api::ListParams;
 use kube::runtime::events::EventType;
 use kube::runtime::{Controller, controller, watcher};
 use kube::{Api, ResourceExt as _};
-use serde_json::json;
 
 use self::action::{Action, Progress};
 pub use self::chart::Chart;
@@ -40,7 +39,7 @@ pub use self::spec::{Cluster, ClusterStatus};
 use crate::connection::{Connection, unavailable};
 use crate::context::{self, Context, Error, OPERATOR_NAME, RETRY_DELAY};
 use crate::resource::{
-    Conditions, DeletionPolicy, READY, has_finalizer, owner_references, set_finalizer, write_status,
+    Conditions, DeletionPolicy, READY, has_finalizer, set_finalizer, write_status,
 };
 
 /// The time until the next reconciliation while a change is under way.
@@ -287,8 +286,7 @@ async fn report_step(
     }
 }
 
-/// Deletes the claims of a cluster that is being deleted, and lets Kubernetes delete its generated
-/// Secret together with the resource.
+/// Deletes the claims and the generated Secret of a cluster that is being deleted.
 async fn delete_data(context: &Context, cluster: &Cluster) -> Result<(), Error> {
     // The claims of a Cluster that was never accepted belong to whatever has the same name.
     if cluster
@@ -306,13 +304,10 @@ async fn delete_data(context: &Context, cluster: &Cluster) -> Result<(), Error> 
 
     let secrets: Api<Secret> = context.api_beside(cluster);
     let name = cluster.name_any();
-    let secret = secrets.get_opt(&name).await?;
-    if secret.is_some_and(|secret| objects::is_generated_secret(&secret, cluster)) {
-        let patch =
-            Patch::Merge(json!({"metadata": {"ownerReferences": owner_references(cluster)}}));
-        secrets
-            .patch(&name, &PatchParams::default(), &patch)
-            .await?;
+    if let Some(secret) = secrets.get_opt(&name).await?
+        && objects::is_generated_secret(&secret, cluster)
+    {
+        action::delete(&secrets, &name, secret.uid().as_deref(), None).await?;
     }
     Ok(())
 }

@@ -21,7 +21,7 @@
 # The credentials of clusters and users.
 - apiGroups: [""]
   resources: [secrets]
-  verbs: [get, create, patch]
+  verbs: [get, create, patch, delete]
 # To restart brokers, and to grow and replace their volumes.
 - apiGroups: [""]
   resources: [pods]
