@@ -17,9 +17,11 @@ use crate::resource::{DeletionPolicy, any_object};
 /// A topic. One that exists already is adopted.
 #[derive(Debug, Clone, CustomResource, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-#[schemars(extend("x-kubernetes-validations" = [
-    {"rule": "self.?topicName == oldSelf.?topicName", "message": "topicName cannot change"}
-]))]
+#[schemars(extend("x-kubernetes-validations" = [{
+    "rule": "has(self.topicName) ? has(oldSelf.topicName) && self.topicName == oldSelf.topicName \
+             : !has(oldSelf.topicName)",
+    "message": "topicName cannot change"
+}]))]
 #[kube(
     group = "tailwater.dev",
     version = "v1alpha1",

@@ -27,9 +27,11 @@ const PASSWORD_REFERENCE: &str = "env:PASSWORD";
 /// the other settings of a client.
 #[derive(Debug, Clone, CustomResource, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-#[schemars(extend("x-kubernetes-validations" = [
-    {"rule": "self.?userName == oldSelf.?userName", "message": "userName cannot change"}
-]))]
+#[schemars(extend("x-kubernetes-validations" = [{
+    "rule": "has(self.userName) ? has(oldSelf.userName) && self.userName == oldSelf.userName \
+             : !has(oldSelf.userName)",
+    "message": "userName cannot change"
+}]))]
 #[kube(
     group = "tailwater.dev",
     version = "v1alpha1",

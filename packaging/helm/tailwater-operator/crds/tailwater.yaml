@@ -385,7 +385,7 @@ spec:
             type: object
             x-kubernetes-validations:
             - message: topicName cannot change
-              rule: self.?topicName == oldSelf.?topicName
+              rule: 'has(self.topicName) ? has(oldSelf.topicName) && self.topicName == oldSelf.topicName : !has(oldSelf.topicName)'
           status:
             description: Whether a resource is in effect.
             nullable: true
@@ -589,7 +589,7 @@ spec:
             type: object
             x-kubernetes-validations:
             - message: userName cannot change
-              rule: self.?userName == oldSelf.?userName
+              rule: 'has(self.userName) ? has(oldSelf.userName) && self.userName == oldSelf.userName : !has(oldSelf.userName)'
           status:
             description: Whether a resource is in effect.
             nullable: true
