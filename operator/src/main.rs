@@ -24,6 +24,9 @@ use clap::{Args, Parser};
 use kube::CustomResourceExt as _;
 use kube_lease_manager::LeaseManagerBuilder;
 use tokio::signal::unix::{SignalKind, signal};
+use tracing::Level;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::prelude::*;
 
 use crate::cluster::{Chart, Cluster};
 use crate::context::{Context, OPERATOR_NAME};
@@ -68,7 +71,7 @@ fn main() -> anyhow::Result<()> {
     match Command::parse() {
         Command::Crds => print!("{}", definitions()?),
         Command::Run(arguments) => {
-            tracing_subscriber::fmt().with_ansi(false).init();
+            init_logging();
             let runtime = tokio::runtime::Runtime::new()?;
             let outcome = runtime.block_on(run(arguments));
             // Do not wait for requests to brokers. The next operator repeats them if necessary.
@@ -77,6 +80,20 @@ fn main() -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Logs to standard output. The libraries log only warnings, which leaves out kube's long spans.
+fn init_logging() {
+    let levels = Targets::new()
+        .with_default(Level::WARN)
+        .with_target(env!("CARGO_CRATE_NAME"), Level::INFO);
+    let output = tracing_subscriber::fmt::layer()
+        .with_ansi(false)
+        .with_target(false);
+    tracing_subscriber::registry()
+        .with(output)
+        .with(levels)
+        .init();
 }
 
 /// Returns the CustomResourceDefinitions as YAML.

@@ -86,7 +86,11 @@ pub async fn run(context: &Arc<Context>) {
                 .with_config(context::controller_config())
                 .run(
                     async |cluster, context| {
-                        context::with_timeout(reconcile(&context, &cluster)).await
+                        let outcome = context::with_timeout(reconcile(&context, &cluster)).await;
+                        if let Err(error) = &outcome {
+                            report_failure(&context, &cluster, error).await?;
+                        }
+                        outcome
                     },
                     |cluster, error, _| context::retry(&*cluster, error),
                     Arc::clone(context),
@@ -190,6 +194,20 @@ async fn reconcile(context: &Context, cached: &Cluster) -> Result<controller::Ac
         write_status(&api, &cluster, &status).await?;
     }
     Ok(controller::Action::requeue(interval))
+}
+
+/// Reports a reconciliation that has failed before its decision, such as for lack of a permission.
+/// The status would otherwise keep saying that the cluster is ready.
+async fn report_failure(context: &Context, cached: &Cluster, error: &Error) -> Result<(), Error> {
+    let api: Api<Cluster> = context.api_beside(cached);
+    let cluster = api.get(&cached.name_any()).await?;
+    let mut status = cluster.status.clone().unwrap_or_default();
+    let step = Step::Wait {
+        reason: "Failed",
+        message: error.to_string(),
+    };
+    report_step(context, &cluster, &mut status, &step).await;
+    write_status(&api, &cluster, &status).await
 }
 
 /// Puts the observations into the status.

@@ -316,7 +316,7 @@ async fn check_secrets_exist(context: &Context, cluster: &Cluster) -> Result<(),
             && secrets.get_metadata_opt(name).await?.is_none()
         {
             return Err(Error::Rejected(format!(
-                "{field} is {name}, but there is no such Secret"
+                "{field} is `{name}`, but there is no such Secret"
             )));
         }
     }

@@ -134,7 +134,7 @@ pub struct Healing {
     /// Whether the operator replaces a lost volume.
     pub enabled: bool,
     /// How long a volume must have been lost. Choose more than the longest reboot of a node.
-    #[schemars(range(min = 0))]
+    #[schemars(range(min = 0, max = 31_536_000))]
     pub delay_seconds: i32,
 }
 

@@ -52,11 +52,11 @@ pub struct TopicSpec {
     topic_name: Option<String>,
     /// The number of partitions, which can only grow. Default: the brokers' num.partitions.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(range(min = 1))]
+    #[schemars(range(min = 1, max = 1_000_000))]
     partitions: Option<i32>,
     /// The number of replicas of each partition. Default: the brokers' default.replication.factor.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(range(min = 1))]
+    #[schemars(range(min = 1, max = 1000))]
     replication_factor: Option<i32>,
     /// All of the topic's own configuration, such as retention.ms. Other keys are removed.
     #[serde(default)]

@@ -71,6 +71,7 @@ spec:
                     default: 900
                     description: How long a volume must have been lost. Choose more than the longest reboot of a node.
                     format: int32
+                    maximum: 31536000.0
                     minimum: 0.0
                     type: integer
                   enabled:
@@ -365,12 +366,14 @@ spec:
               partitions:
                 description: 'The number of partitions, which can only grow. Default: the brokers'' num.partitions.'
                 format: int32
+                maximum: 1000000.0
                 minimum: 1.0
                 nullable: true
                 type: integer
               replicationFactor:
                 description: 'The number of replicas of each partition. Default: the brokers'' default.replication.factor.'
                 format: int32
+                maximum: 1000.0
                 minimum: 1.0
                 nullable: true
                 type: integer
