@@ -15,11 +15,9 @@ use tailwater_settings::{Settings, SettingsError, cpu_list, number};
 use super::SHARDS_MAX;
 use super::error::InvalidValue;
 use crate::cpu_claims::{self, ChoiceLock, Claim, CpuClaims};
-use crate::doctor::system::{System, cores};
+use crate::doctor::system::{ONLINE_CPUS, System, cores};
 use crate::machine;
 use crate::topology::Topology;
-
-const ONLINE_CPUS: &str = "/sys/devices/system/cpu/online";
 
 /// The CPUs of a broker's shards.
 #[derive(Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
-//! The checks for what keeps a runnable shard off its CPU: the cgroup's CPU quota, and the pinned
-//! shards of other brokers.
+//! The checks for what keeps a runnable shard off its CPU: the cgroup's CPU quota, the other pods
+//! of a Kubernetes node, and the pinned shards of other brokers.
 //!
-//! Either one adds milliseconds to the tail latency, so a broker also runs these checks when it
+//! Each of them adds milliseconds to the tail latency, so a broker also runs these checks when it
 //! starts, through [`warn_at_startup`].
 
 use std::collections::BTreeSet;
@@ -13,14 +13,18 @@ use tailwater_terminal::counted;
 use super::CheckInputs;
 use super::cores::{UNPINNED_CONTAINER_FIX, allowed_cpus};
 use super::finding::{CheckStatus, Finding};
-use super::system::{System, list};
+use super::system::{ONLINE_CPUS, System, cores, list};
 use crate::cpu_claims::{self, Claim, CpuClaims};
 
 const QUOTA: &str = "CPU quota";
+const EXCLUSIVE_CPUS: &str = "exclusive CPUs";
 const OTHER_BROKERS: &str = "other brokers";
 
 pub(crate) fn run_checks(system: &System, inputs: &CheckInputs) -> Vec<Finding> {
     let mut findings = vec![quota(system, inputs)];
+    if inputs.is_in_pod {
+        findings.push(exclusive_cpus(system));
+    }
     if inputs.is_pinned {
         // A broker that runs on the data directory is the one being checked.
         let mut claims = cpu_claims::read_all(system);
@@ -45,7 +49,15 @@ pub(crate) fn warn_at_startup(inputs: &CheckInputs, own_claims: &CpuClaims) {
         );
     }
 
-    if inputs.is_pinned {
+    // With `--no-cpu-pinning`, the operator has chosen to share the CPUs.
+    let pod_finding = (inputs.is_in_pod && inputs.allows_pinning).then(|| exclusive_cpus(&system));
+    if let Some(finding) = pod_finding.filter(|finding| finding.status == CheckStatus::Advice) {
+        tracing::warn!(
+            observed = finding.observed,
+            fix = finding.change,
+            "pod has no exclusive CPUs, so other pods and CPU throttling add latency"
+        );
+    } else if inputs.is_pinned {
         let finding = other_brokers(&system, inputs, own_claims.of_others(&system));
         if finding.status == CheckStatus::Advice {
             tracing::warn!(
@@ -114,6 +126,46 @@ fn quota(system: &System, inputs: &CheckInputs) -> Finding {
         return Finding::advice(QUOTA, observed, change, reason);
     }
     Finding::ok(QUOTA, observed)
+}
+
+/// Checks that the kubelet has given this container CPUs of its own.
+///
+/// A container cannot ask the kubelet, so this looks for the signs of shared CPUs. Exclusive CPUs
+/// are never all of the node's, are never more than the container's limit, and are given only to
+/// pods of the QoS class Guaranteed. The cgroup's path shows the class, unless a cgroup namespace
+/// hides it.
+fn exclusive_cpus(system: &System) -> Finding {
+    let online = system.read(ONLINE_CPUS).and_then(|text| cores(&text));
+    let (Some(allowed), Some(online)) = (allowed_cpus(system), online) else {
+        return Finding::not_readable(EXCLUSIVE_CPUS, "the CPUs of this container and its node");
+    };
+    let quota_cpus = shards::cgroup_cpu_quota(&system.path("/"));
+    let cgroup = system.read("/proc/self/cgroup").unwrap_or_default();
+
+    let mut observed = format!(
+        "runs on {} of the node's {}",
+        allowed.len(),
+        counted(online.len(), "CPU")
+    );
+    if let Some(quota_cpus) = quota_cpus {
+        observed += &format!(", with a quota of {quota_cpus:.2} CPUs");
+    }
+    let is_shared = allowed.len() >= online.len()
+        || quota_cpus.is_some_and(|quota_cpus| quota_cpus < allowed.len() as f64)
+        || cgroup.contains("burstable")
+        || cgroup.contains("besteffort");
+    if !is_shared {
+        return Finding::ok(EXCLUSIVE_CPUS, observed);
+    }
+
+    Finding::advice(
+        EXCLUSIVE_CPUS,
+        observed,
+        "set the kubelet's cpuManagerPolicy to static, and give the pod whole CPUs and requests \
+         that equal its limits (docs/deploy.md#exclusive-cpus)",
+        "other pods preempt the shards, and the kernel pauses the whole broker whenever it has \
+         used up its CPU limit",
+    )
 }
 
 /// Checks that none of the shards' CPUs is among the `claims` of other brokers.

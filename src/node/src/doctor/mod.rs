@@ -63,6 +63,8 @@ pub(crate) struct CheckInputs {
     is_pinned: bool,
     /// Whether `--no-cpu-pinning` is off. In a container, the shards may still be unpinned.
     allows_pinning: bool,
+    /// Whether the broker runs in a Kubernetes pod.
+    is_in_pod: bool,
     poll: PollMode,
     /// The I/O engine, if one was selected explicitly.
     engine: Option<Engine>,
@@ -178,6 +180,8 @@ impl CheckInputs {
             cpus: config.cpus.clone(),
             is_pinned: config.is_pinned,
             allows_pinning: matches!(settings.switch("no-cpu-pinning"), Ok(false)),
+            // The kubelet sets this variable in every container.
+            is_in_pod: std::env::var_os("KUBERNETES_SERVICE_HOST").is_some(),
             poll: config.poll,
             engine: config.engine,
             napi_busy_poll_us: config.napi_busy_poll_us,

@@ -6,6 +6,9 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+/// The file that lists the host's online CPUs.
+pub(crate) const ONLINE_CPUS: &str = "/sys/devices/system/cpu/online";
+
 /// Access to /proc and /sys under a root directory: `/`, or a fake one in tests.
 #[derive(Debug)]
 pub(crate) struct System {

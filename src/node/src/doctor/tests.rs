@@ -132,6 +132,7 @@ impl FakeHost {
                 cpus: vec![0, 1],
                 is_pinned: true,
                 allows_pinning: true,
+                is_in_pod: false,
                 poll: PollMode::Park,
                 engine: None,
                 napi_busy_poll_us: None,
@@ -579,6 +580,42 @@ fn quota_that_covers_the_cpuset_allows_spinning() {
     write(root, "proc/self/status", "Cpus_allowed_list:\t0-1\n");
     write(root, "sys/fs/cgroup/slice/cpu.max", "200000 100000");
     assert_eq!(host.finding("CPU quota").status, CheckStatus::Ok);
+}
+
+#[test]
+fn pod_without_exclusive_cpus_is_pointed_to_the_static_cpu_manager() {
+    // Each case has the container's CPUs on a node with 8, its `cpu.max`, its cgroup, and whether
+    // the CPUs are exclusive.
+    let cases = [
+        ("2-3", "200000 100000", "/", true),
+        ("2-3", "max 100000", "/", true),
+        ("0-7", "200000 100000", "/", false),
+        ("0-7", "max 100000", "/", false),
+        ("0-5", "200000 100000", "/", false),
+        ("0-5", "max 100000", "/kubepods/burstable/pod1", false),
+    ];
+
+    for (cpus, cpu_max, cgroup, is_exclusive) in cases {
+        let mut host = FakeHost::good();
+        host.inputs.is_in_pod = true;
+        let root = host.root.path();
+        write(root, "sys/devices/system/cpu/online", "0-7\n");
+        write(
+            root,
+            "proc/self/status",
+            &format!("Cpus_allowed_list:\t{cpus}\n"),
+        );
+        write(root, "proc/self/cgroup", &format!("0::{cgroup}\n"));
+        write(root, "sys/fs/cgroup/cpu.max", cpu_max);
+
+        let finding = host.finding("exclusive CPUs");
+        assert_eq!(
+            finding.status == CheckStatus::Ok,
+            is_exclusive,
+            "{cpus} {cpu_max} {cgroup}"
+        );
+        assert_eq!(finding.change.contains("cpuManagerPolicy"), !is_exclusive);
+    }
 }
 
 #[test]
