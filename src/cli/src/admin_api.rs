@@ -12,7 +12,9 @@ use clap::Args;
 use serde_json::Value;
 use tailwater_client::Config;
 use tailwater_client::security::http::{HttpError, TextResponse};
-use tailwater_settings::client::credentials;
+use tailwater_client::security::tls::Secret;
+use tailwater_schema::rest::authorization;
+use tailwater_settings::client::{Target, credentials};
 use tailwater_terminal::Usage;
 
 use crate::NoResponse;
@@ -23,6 +25,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// `file:PATH`.
 const TOKEN: &str = "TAILWATER_ADMIN_API_TOKEN";
 const UNAUTHORIZED: u16 = 401;
+const FORBIDDEN: u16 = 403;
+/// The status with which the admin API reports that it could not check the credentials in time.
+const GATEWAY_TIMEOUT: u16 = 504;
+const HTTPS: &str = "https://";
 /// The environment variable with the address of the admin API.
 pub(crate) const ADDRESS_VARIABLE: &str = "TAILWATER_ADMIN_URL";
 pub(crate) const ADDRESS_DEFAULT: &str = "127.0.0.1:9644";
@@ -34,7 +40,7 @@ pub(crate) struct AdminApiClient {
     /// 127.0.0.1:9644]
     #[arg(long, value_name = "HOST:PORT")]
     admin: Option<String>,
-    /// The Kafka client's configuration, whose TLS settings also apply here.
+    /// The Kafka client's configuration, whose TLS settings and credentials also apply here.
     #[arg(skip)]
     kafka: Option<Arc<Config>>,
 }
@@ -53,6 +59,13 @@ impl AdminApiClient {
         }
     }
 
+    /// Returns this client with the TLS settings of `target`, and without its credentials.
+    pub(crate) fn with_tls_of(&self, target: &Target) -> anyhow::Result<Self> {
+        let mut kafka = target.config()?;
+        kafka.sasl = None;
+        Ok(Self::at_named(&self.address(), &kafka))
+    }
+
     /// Returns the address from `--admin`, from the environment, or the default, in that order.
     pub(crate) fn address(&self) -> String {
         let variable = std::env::var(ADDRESS_VARIABLE).ok();
@@ -60,7 +73,21 @@ impl AdminApiClient {
         address.unwrap_or_else(|| ADDRESS_DEFAULT.to_owned())
     }
 
-    /// Sends a GET request and returns the status and body.
+    /// Returns a client for an address that the user has named. An address without a scheme gets
+    /// HTTPS if the Kafka client uses TLS, unless the server turns out not to.
+    pub(crate) fn at_named(address: &str, kafka: &Config) -> Self {
+        if address.contains("://") || kafka.tls.is_none() {
+            return Self::at(address, kafka);
+        }
+
+        let with_tls = Self::at(&format!("{HTTPS}{address}"), kafka);
+        match with_tls.send("/healthz", None) {
+            Err(error) if error.is_plaintext_server() => Self::at(address, kafka),
+            _ => with_tls,
+        }
+    }
+
+    /// Sends a GET request and returns the status and body. Fails if access is rejected.
     pub(crate) fn get(&self, path: &str) -> anyhow::Result<AdminResponse> {
         let address = self.address();
 
@@ -71,46 +98,58 @@ impl AdminApiClient {
             .map(|c| if c.is_ascii_graphic() { c } else { '?' })
             .collect();
 
-        // Send the request with the token, if one is set, and the Kafka client's TLS settings.
-        let no_response = |error: HttpError| {
-            // Only a refused connection shows that nothing listens at the address.
-            let step = if error.to_string().contains("Connection refused") {
-                format!(
-                    "enable it with `tailwater serve --admin {address}`, or select another broker \
-                     with --admin HOST:PORT"
-                )
-            } else {
-                "check that this is the address of the broker's `serve --admin`, which differs \
-                 from its Kafka listener"
-                    .to_owned()
-            };
-            NoResponse(format!(
-                "cannot reach the admin API at {address} ({error}); {step}"
-            ))
+        // Prefer the token, because it also works while the broker cannot check its users.
+        let token = match std::env::var(TOKEN) {
+            Ok(source) => Some(Secret(format!(
+                "Bearer {}",
+                credentials::secret(&source)?.0
+            ))),
+            Err(_) => None,
         };
-        let token = std::env::var(TOKEN)
-            .ok()
-            .map(|source| credentials::secret(&source))
-            .transpose()?;
+        let has_token = token.is_some();
+        let header = token.or_else(|| self.user_authorization());
+        let TextResponse { status, body } = self
+            .send(&path, header.as_ref())
+            .map_err(|error| no_response(&address, &error))?;
+
+        let reason = body.trim();
+        match status {
+            UNAUTHORIZED if has_token => {
+                bail!("the admin API at {address} rejected the token in {TOKEN}")
+            }
+            UNAUTHORIZED if header.is_none() => bail!(
+                "the admin API at {address} requires a token: set {TOKEN}=file:PATH. If both it and \
+                 the Kafka listener use TLS, the Kafka credentials in -F or --profile work too"
+            ),
+            UNAUTHORIZED | FORBIDDEN | GATEWAY_TIMEOUT => {
+                bail!("the admin API at {address} rejected the request: {reason}")
+            }
+            _ => Ok(AdminResponse {
+                status: status.into(),
+                body,
+            }),
+        }
+    }
+
+    /// Returns the `Authorization` header with the user's Kafka credentials, if they can be sent
+    /// safely. That needs TLS to the Kafka listener too, because an attacker on the network could
+    /// otherwise choose the address that discovery returns.
+    fn user_authorization(&self) -> Option<Secret> {
+        let kafka = self.kafka.as_ref()?;
+        if kafka.tls.is_none() || !self.address().starts_with(HTTPS) {
+            return None;
+        }
+        authorization(kafka.sasl.as_ref()?)
+    }
+
+    /// Sends a GET request with the Kafka client's TLS settings.
+    fn send(&self, path: &str, authorization: Option<&Secret>) -> Result<TextResponse, HttpError> {
         let tls = self.kafka.as_ref().and_then(|kafka| kafka.tls.clone());
         let timeout = match &self.kafka {
             Some(kafka) => kafka.request_timeout.min(REQUEST_TIMEOUT),
             None => REQUEST_TIMEOUT,
         };
-        let requested =
-            tailwater_client::security::http::get(&address, &path, token.as_ref(), tls, timeout);
-
-        let TextResponse { status, body: text } = requested.map_err(no_response)?;
-
-        if status == UNAUTHORIZED {
-            let message =
-                format!("the admin API at {address} requires a token: set {TOKEN}=file:PATH");
-            return Err(anyhow::Error::msg(message));
-        }
-        Ok(AdminResponse {
-            status: status.into(),
-            body: text,
-        })
+        tailwater_client::security::http::get(&self.address(), path, authorization, tls, timeout)
     }
 
     /// Sends a GET request and parses the JSON response. Status 400 means that the user's arguments
@@ -128,6 +167,29 @@ impl AdminApiClient {
             ),
         }
     }
+}
+
+/// Explains why a request to the admin API at `address` got no response.
+fn no_response(address: &str, error: &HttpError) -> NoResponse {
+    // Only a refused connection shows that nothing listens at the address.
+    let step = if error.to_string().contains("Connection refused") {
+        let address = address.trim_start_matches(HTTPS);
+        format!(
+            "enable it with `tailwater serve --admin {address}`, or select another broker with \
+             --admin HOST:PORT"
+        )
+    } else if address.starts_with(HTTPS) {
+        "check that this is the address of the broker's `serve --admin`, and that -F or --profile \
+         names the CA of its certificate"
+            .to_owned()
+    } else {
+        "check that this is the address of the broker's `serve --admin`, which differs from its \
+         Kafka listener; if it uses TLS, pass the client settings with -F or --profile"
+            .to_owned()
+    };
+    NoResponse(format!(
+        "cannot reach the admin API at {address} ({error}); {step}"
+    ))
 }
 
 /// Returns each shard's value of a metric from OpenMetrics text.

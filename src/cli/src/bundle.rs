@@ -4,15 +4,16 @@
 //! protocol. A bundle is most needed when the cluster is unhealthy, so a part that cannot be
 //! collected is listed under `missing`, and the other parts are still written.
 
+use std::io::{self, IsTerminal as _, Write as _};
 use std::path::PathBuf;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::{Map, Value, json};
 use tailwater_client::{ConfigResource, ConfigSource, block_on};
 use tailwater_settings::client::BlockingClient;
 use tailwater_settings::secrets::redact;
-use tailwater_terminal::{Progress, notice};
+use tailwater_terminal::{Progress, Usage, notice};
 
 use crate::nodes::{Node, NodeArgs, Nodes, connect_with_short_timeouts, running_brokers};
 use crate::output::ClusterArgs;
@@ -20,7 +21,7 @@ use crate::output::ClusterArgs;
 /// Arguments of `bundle`.
 #[derive(Debug, Args)]
 pub(crate) struct Bundle {
-    /// Output file
+    /// Output file, or - for standard output
     #[arg(
         short,
         long,
@@ -179,10 +180,9 @@ impl Bundle {
     /// Discovery does not find a node that is fenced or still starting.
     fn find_nodes(&self) -> anyhow::Result<Nodes> {
         let target = &self.cluster_args.target;
-        let Some(addresses) = self.node_args.named(target) else {
+        let Some(named) = self.node_args.connect_named(target)? else {
             return Nodes::discover_or_local(target, None);
         };
-        let named = Nodes::at(&addresses, target)?;
         // An unreachable cluster is reported with the other parts.
         Ok(Nodes::discover(target, None, &named.found).unwrap_or(named))
     }
@@ -211,10 +211,44 @@ impl Bundle {
     /// Writes the bundle. With a JSON format, `change` also prints a row that names the file and
     /// says that it was changed (`true`).
     pub(crate) fn run(&self) -> anyhow::Result<()> {
+        if self.writes_to_stdout() && !self.cluster_args.output.is_help() {
+            if io::stdout().is_terminal() {
+                bail!(Usage(
+                    "standard output is a terminal: redirect it to a file, and run `kubectl exec` \
+                     or `docker exec` without -t"
+                        .to_owned()
+                ));
+            }
+            // Standard output must hold nothing but the bundle, so print no row in any format.
+            return self.write();
+        }
+
         self.cluster_args
             .change(&self.output.to_string_lossy(), |_| {
                 self.write().map(|()| true)
             })
+    }
+
+    fn writes_to_stdout(&self) -> bool {
+        self.output.as_os_str() == "-"
+    }
+
+    /// Writes the bundle's text to its destination, and returns a name for that destination.
+    fn save(&self, text: &str) -> anyhow::Result<String> {
+        if self.writes_to_stdout() {
+            let mut stdout = io::stdout().lock();
+            stdout.write_all(text.as_bytes())?;
+            stdout.flush()?;
+            return Ok("the bundle to standard output".to_owned());
+        }
+
+        let path = self.output.display();
+        std::fs::write(&self.output, text).with_context(|| {
+            format!(
+                "cannot write {path} (choose another file with -o, or standard output with -o -)"
+            )
+        })?;
+        Ok(path.to_string())
     }
 
     /// Collects every part. The progress bar has one step for each of the five parts that need
@@ -249,8 +283,7 @@ impl Bundle {
         }
 
         let text = serde_json::to_string_pretty(&bundle)? + "\n";
-        std::fs::write(&self.output, text).with_context(|| self.output.display().to_string())?;
-        let output = self.output.display();
+        let output = self.save(&text)?;
         notice!("wrote {output}; it contains logs, addresses and names, but no records or secrets");
 
         for reason in &missing {

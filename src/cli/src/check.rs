@@ -156,6 +156,8 @@ pub(crate) enum Check {
         in_sync: bool,
         #[command(flatten)]
         admin_api: AdminApiClient,
+        #[command(flatten)]
+        target: Target,
     },
 }
 
@@ -270,7 +272,19 @@ impl Check {
             Check::Disk { bounds, target } => check_disk(*bounds, &limited(target)),
             Check::Cluster { target } => check_health(target, timeout),
             Check::Brokers { expected, target } => expected.check(&limited(target)),
-            Check::Ready { in_sync, admin_api } => check_ready(*in_sync, admin_api),
+            Check::Ready {
+                in_sync,
+                admin_api,
+                target,
+            } => {
+                // The client settings supply only the CA. Checking another node than `-b` names
+                // would let a rolling restart continue too early.
+                anyhow::ensure!(
+                    !target.has_bootstrap_flag(),
+                    "this check does not use -b: name the node's admin API with --admin HOST:PORT"
+                );
+                check_ready(*in_sync, &admin_api.with_tls_of(&limited(target))?)
+            }
         }
     }
 }

@@ -53,6 +53,7 @@ mod offsets;
 mod output;
 mod owners;
 mod produce;
+mod profile_import;
 mod profiles;
 mod quotas;
 mod registry;

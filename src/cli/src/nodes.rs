@@ -19,6 +19,7 @@ use tailwater_terminal::notice;
 
 use crate::NoResponse;
 use crate::admin_api::{ADDRESS_DEFAULT, ADDRESS_VARIABLE, AdminApiClient};
+use crate::service_url::is_loopback;
 
 /// Limits on the time that a failed broker can add to the discovery.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,16 +69,30 @@ impl NodeArgs {
     /// Returns the named nodes, or else all nodes that can be discovered. Fails if no node
     /// responds.
     pub(crate) fn find(&self, target: &Target) -> anyhow::Result<Nodes> {
-        match self.named(target) {
-            Some(addresses) => Nodes::at(&addresses, target),
+        match self.connect_named(target)? {
+            Some(nodes) => Ok(nodes),
             None => Nodes::discover_or_local(target, None),
         }
+    }
+
+    /// Connects to the nodes that the user has named, or returns `None` if there are none. Fails if
+    /// no node responds.
+    pub(crate) fn connect_named(&self, target: &Target) -> anyhow::Result<Option<Nodes>> {
+        let Some(addresses) = self.named(target) else {
+            return Ok(None);
+        };
+
+        // The environment variable may be meant for another cluster than the credentials are.
+        let mut kafka = target.config()?;
+        if self.admin.is_none() {
+            kafka.sasl = None;
+        }
+        Nodes::at(&addresses, &kafka).map(Some)
     }
 }
 
 impl Node {
-    fn connect(address: &str, kafka: &Config) -> anyhow::Result<Self> {
-        let api = AdminApiClient::at(address, kafka);
+    fn connect(api: AdminApiClient) -> anyhow::Result<Self> {
         let body = api.get("/v1/node")?.body;
         let identity = serde_json::from_str(&body).unwrap_or_default();
         Ok(Self { identity, api })
@@ -93,13 +108,18 @@ impl Node {
         let scheme = if listener.uses_tls { "https://" } else { "" };
         let address = format!("{scheme}{}", listener.address(advertised));
 
-        match Self::connect(&address, kafka) {
+        match Self::connect(AdminApiClient::at(&address, kafka)) {
             Ok(node) if node.is(listener) => Ok(node),
+            // A broker that advertises a loopback address is on this host, so a failure of TLS has
+            // another cause than the one below.
+            Err(error) if listener.uses_tls && is_loopback(&advertised.host) => Err(error),
+            // The admin API has rejected the request.
+            Err(error) if !error.is::<NoResponse>() => Err(error),
             // The admin API was not reached, or another process answered. A listener on loopback
             // explains both.
-            _ if listener.bound.ip().is_loopback() && !listener.uses_tls => Err(anyhow!(
+            _ if listener.bound.ip().is_loopback() => Err(anyhow!(
                 "its admin API at {address} accepts only local clients; start it with --admin \
-                 0.0.0.0:PORT --admin-token FILE"
+                 0.0.0.0:PORT, and with --secure or --admin-token FILE"
             )),
             Ok(_) => Err(anyhow!(
                 "from this host, {address} reaches another process instead of its admin API"
@@ -186,11 +206,11 @@ impl<T> Partial<T> {
 
 impl Nodes {
     /// Connects to comma-separated addresses. Fails if none responds.
-    pub(crate) fn at(addresses: &str, target: &Target) -> anyhow::Result<Self> {
-        let kafka = target.config()?;
+    fn at(addresses: &str, kafka: &Config) -> anyhow::Result<Self> {
         let addresses = Vec::from_iter(BTreeSet::from_iter(addresses.split(',').map(str::trim)));
         let mut nodes = Self::of(in_parallel(&addresses, |address| {
-            ((*address).to_owned(), Node::connect(address, &kafka))
+            let api = AdminApiClient::at_named(address, kafka);
+            ((*address).to_owned(), Node::connect(api))
         }))?;
 
         // The nodes report the size of their cluster. Note it if fewer addresses than that were
@@ -231,7 +251,7 @@ impl Nodes {
         });
         match discovered {
             Err(error) if is_local && !target.is_explicit() => {
-                Self::at(ADDRESS_DEFAULT, target).map_err(|_| error)
+                Self::at(ADDRESS_DEFAULT, &target.config()?).map_err(|_| error)
             }
             nodes => nodes,
         }

@@ -4,6 +4,8 @@
 //! *active* profile by default. Each subcommand reads all profiles from the user's file, and writes
 //! them back if it changes any.
 
+use std::path::PathBuf;
+
 use clap::{Args, Subcommand};
 use serde_json::json;
 use tailwater_settings::client::profiles::{self, Cluster, ProfileStore};
@@ -12,6 +14,7 @@ use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{Usage, notice};
 
 use crate::output::Output;
+use crate::profile_import::{Import, remove_secrets};
 
 /// The `profile` subcommands.
 #[derive(Debug, Subcommand)]
@@ -44,9 +47,17 @@ pub(crate) enum Profile {
 pub(crate) struct Add {
     /// Profile name
     name: String,
-    /// Bootstrap servers
-    #[arg(short = 'b', long, aliases = ["bootstrap-server", "brokers"], value_name = "HOST:PORT,...")]
-    bootstrap: String,
+    /// Bootstrap servers [default: those in the file of -F]
+    #[arg(short = 'b', long, aliases = ["bootstrap-server", "brokers"], required_unless_present = "command-config", value_name = "HOST:PORT,...")]
+    bootstrap: Option<String>,
+    /// Client properties file to import. Its secrets are copied to files that only you can read
+    #[arg(
+        id = "command-config",
+        short = 'F',
+        long = "command-config",
+        value_name = "FILE"
+    )]
+    file: Option<PathBuf>,
     /// Kafka client property; may be repeated
     #[arg(short = 'X', value_name = "KEY=VALUE")]
     setting: Vec<String>,
@@ -58,6 +69,28 @@ const COLUMNS: [Column; 4] = [
     Column("bootstrap", "bootstrap servers"),
     Column("settings", "client properties"),
 ];
+
+impl Add {
+    /// Validates the servers and the settings, and returns them as a profile. The flags override
+    /// the imported file.
+    fn profile(&self, import: &Import) -> anyhow::Result<Cluster> {
+        for setting in &self.setting {
+            credentials::check_no_secret(setting)?;
+        }
+        let bootstrap = self.bootstrap.as_ref().unwrap_or(&import.bootstrap);
+        if self.bootstrap.is_none() && bootstrap.is_empty() {
+            let message = "the file has no bootstrap.servers: pass -b HOST:PORT,...";
+            return Err(Usage(message.to_owned()).into());
+        }
+
+        let with_flags = |imported: &[String]| [imported, &self.setting].concat();
+        client_config(bootstrap, &with_flags(&import.literal_settings))?;
+        Ok(Cluster {
+            bootstrap: bootstrap.clone(),
+            settings: with_flags(&import.settings),
+        })
+    }
+}
 
 impl Profile {
     pub(crate) fn run(&self, output: &Output) -> anyhow::Result<()> {
@@ -73,19 +106,16 @@ impl Profile {
         };
 
         // Change the profiles in memory. The read-only subcommands return early.
+        let mut import = Import::default();
+        let mut removed = None;
         let (name, done) = match self {
             Profile::Add(add) => {
-                // Validate the settings before saving them.
-                for setting in &add.setting {
-                    credentials::check_no_secret(setting)?;
+                if let Some(file) = &add.file {
+                    import = Import::read(file)?;
                 }
-                client_config(&add.bootstrap, &add.setting)?;
-
-                let cluster = Cluster {
-                    bootstrap: add.bootstrap.clone(),
-                    settings: add.setting.clone(),
-                };
-                store.profiles.insert(add.name.clone(), cluster);
+                removed = store
+                    .profiles
+                    .insert(add.name.clone(), add.profile(&import)?);
 
                 // The new profile becomes active if no other profile is.
                 store.used.get_or_insert_with(|| add.name.clone());
@@ -104,7 +134,7 @@ impl Profile {
             }
             Profile::Remove { name } => {
                 check_exists(&store, name)?;
-                store.profiles.remove(name);
+                removed = store.profiles.remove(name);
                 store.used = store.used.filter(|used| used != name);
                 (name, "was removed")
             }
@@ -123,7 +153,11 @@ impl Profile {
         };
 
         output.change(name, || {
+            import.write_secrets()?;
             profiles::write(&store)?;
+            if let Some(removed) = &removed {
+                remove_secrets(removed, &store)?;
+            }
             notice!("profile {name} {done}");
             Ok(true)
         })

@@ -10,7 +10,7 @@ use tailwater_client::Record;
 use tailwater_schema::{
     EncodeOptions, RegisteredSchema, RegistryClient, RegistryError, subject_name,
 };
-use tailwater_settings::client::Target;
+use tailwater_settings::client::{REGISTRY_URL_KEY, Target};
 use tailwater_terminal::Usage;
 
 use crate::service_url::ServiceUrl;
@@ -18,8 +18,8 @@ use crate::service_url::ServiceUrl;
 /// The argument that selects a schema registry.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct RegistryArgs {
-    /// Schema registry URL. Your Kafka credentials are sent only to a URL given with this flag
-    /// [default: $TAILWATER_REGISTRY_URL, or port 8081 if the broker is localhost:9092]
+    /// Schema registry URL. Your Kafka credentials are sent only to a URL from this flag or the client
+    /// settings [default: schema.registry.url in -F or the profile, $TAILWATER_REGISTRY_URL, or port 8081 if the broker is localhost:9092]
     #[arg(long, global = true, value_name = "URL")]
     registry_url: Option<String>,
 }
@@ -28,6 +28,7 @@ impl RegistryArgs {
     pub(crate) fn url(&self) -> ServiceUrl<'_> {
         ServiceUrl {
             flag: self.registry_url.as_deref(),
+            property: REGISTRY_URL_KEY,
             variable: "TAILWATER_REGISTRY_URL",
             local: "http://127.0.0.1:8081",
         }
@@ -65,7 +66,7 @@ pub(crate) fn hint(error: &RegistryError) -> Option<&'static str> {
         ),
         RegistryError::Rejected { status: 401, .. } => Some(
             "the registry requires your Kafka credentials, which are sent only if you name it \
-             with --registry-url URL",
+             with --registry-url URL or the client property schema.registry.url",
         ),
         // 40401 is the registry API's code for a subject that does not exist.
         RegistryError::Rejected {

@@ -70,6 +70,17 @@ pub enum HttpError {
     Status(StatusCode),
 }
 
+impl HttpError {
+    /// Returns whether an HTTPS request has failed because the server does not use TLS.
+    pub fn is_plaintext_server(&self) -> bool {
+        let Self::Request(ureq::Error::Io(error)) = self else {
+            return false;
+        };
+        let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+        matches!(cause, Some(rustls::Error::InvalidMessage(_)))
+    }
+}
+
 /// A response whose body is text.
 #[derive(Debug)]
 pub struct TextResponse {
@@ -128,14 +139,15 @@ pub fn redact_url(url: &str) -> String {
 }
 
 /// Sends a GET request to a broker's admin API at `HOST:PORT` or `https://HOST:PORT`. Returns the
-/// status code and the body. Without `tls`, HTTPS trusts the system's CAs.
+/// status code and the body. `authorization` is the value of the header of that name. Without
+/// `tls`, HTTPS trusts the system's CAs.
 ///
 /// # Errors
 /// The request fails, or does not complete within `at_most`.
 pub fn get(
     address: &str,
     path: &str,
-    token: Option<&Secret>,
+    authorization: Option<&Secret>,
     tls: Option<Arc<ClientConfig>>,
     at_most: Duration,
 ) -> Result<TextResponse, HttpError> {
@@ -146,8 +158,8 @@ pub fn get(
     };
     let tls = tls.map_or_else(|| ClientTls::default().load(), Ok)?;
     let mut request = agent_with(at_most, false, tls).get(format!("{address}{path}"));
-    if let Some(Secret(token)) = token {
-        request = request.header("Authorization", format!("Bearer {token}"));
+    if let Some(Secret(value)) = authorization {
+        request = request.header("Authorization", value);
     }
 
     let mut response = request.call().map_err(HttpError::Request)?;

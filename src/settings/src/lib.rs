@@ -350,7 +350,12 @@ impl Settings {
             // These variables are not broker settings: they configure the client commands.
             if matches!(
                 rest,
-                "BOOTSTRAP" | "REGISTRY_URL" | "ANALYTICS_URL" | "ADMIN_URL" | "ADMIN_API_TOKEN"
+                "BOOTSTRAP"
+                    | "COMMAND_CONFIG"
+                    | "REGISTRY_URL"
+                    | "ANALYTICS_URL"
+                    | "ADMIN_URL"
+                    | "ADMIN_API_TOKEN"
             ) {
                 continue;
             }

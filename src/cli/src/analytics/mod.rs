@@ -38,7 +38,7 @@ pub(super) use self::transforms::TransformOptions;
 pub(super) use self::views::ViewOptions;
 use super::service_url::{ServiceUrl, is_default_broker};
 use tailwater_client::block_on;
-use tailwater_settings::client::Target;
+use tailwater_settings::client::{ANALYTICS_URL_KEY, Target};
 use tailwater_terminal::Usage;
 
 /// The time limit of a request other than a query. Creating a job may involve a catalog, a bucket
@@ -48,8 +48,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// The argument that selects an analytics service.
 #[derive(Debug, Args)]
 pub(crate) struct AnalyticsArgs {
-    /// Analytics service URL. Your Kafka credentials are sent only to a URL given with this flag
-    /// [default: $TAILWATER_ANALYTICS_URL, or port 8084 if the broker is localhost:9092]
+    /// Analytics service URL. Your Kafka credentials are sent only to a URL from this flag or the client
+    /// settings [default: analytics.url in -F or the profile, $TAILWATER_ANALYTICS_URL, or port 8084 if the broker is localhost:9092]
     #[arg(long, global = true, value_name = "URL")]
     analytics_url: Option<String>,
     /// Set once the service is known to belong to the selected cluster.
@@ -61,6 +61,7 @@ impl AnalyticsArgs {
     pub(super) fn url(&self) -> ServiceUrl<'_> {
         ServiceUrl {
             flag: self.analytics_url.as_deref(),
+            property: ANALYTICS_URL_KEY,
             variable: "TAILWATER_ANALYTICS_URL",
             local: "http://127.0.0.1:8084",
         }
@@ -91,7 +92,8 @@ impl AnalyticsArgs {
     /// Checks that a service named by the environment variable belongs to the cluster of `target`.
     /// The variable may have been set for another cluster.
     pub(super) fn verify(&self, client: &AnalyticsClient, target: &Target) -> anyhow::Result<()> {
-        let is_from_environment = self.analytics_url.is_none() && self.url().named().is_some();
+        let named = self.url().named(target)?;
+        let is_from_environment = named.is_some_and(|url| url.is_from_environment);
         if !is_from_environment || self.verified.get().is_some() {
             return Ok(());
         }
@@ -137,7 +139,7 @@ pub(super) fn hint(error: &AnalyticsError) -> Option<&'static str> {
              or select another one with --analytics-url URL",
         ),
         AnalyticsError::Rejected { status: 401, .. } => Some(
-            "check your Kafka credentials, which are sent only to a service named with --analytics-url, such as http://127.0.0.1:8084",
+            "check your Kafka credentials, which are sent only to a service named with --analytics-url or the client property analytics.url",
         ),
         _ => None,
     }

@@ -227,13 +227,13 @@ impl Apply {
         // errors fail the export only if the user has named their URL.
         let target = &self.cluster_args.target;
         let registry = self.registry.client_if_known(target)?;
-        let is_registry_named = self.registry.url().named().is_some();
+        let is_registry_named = self.registry.url().named(target)?.is_some();
 
         let service = self.analytics.client_if_known(target)?;
         if let Some(service) = &service {
             self.analytics.verify(service, target)?;
         }
-        let is_service_named = self.analytics.url().named().is_some();
+        let is_service_named = self.analytics.url().named(target)?.is_some();
         let jobs = export::job_sections(service.as_ref(), is_service_named)?;
         let connectors = connectors::export(service.as_ref(), is_service_named)?;
 

@@ -346,8 +346,8 @@ impl Produce {
     fn print_explanation(&self, client: &str, last: Option<&Delivered>) -> anyhow::Result<()> {
         // Ask the leader of the last record's partition, or else the first node.
         let leader = last.and_then(|last| self.leader(last.partition));
-        let nodes = match self.node_args.named(&self.target) {
-            Some(addresses) => Nodes::at(&addresses, &self.target)?.found,
+        let nodes = match self.node_args.connect_named(&self.target)? {
+            Some(nodes) => nodes.found,
             None => Nodes::discover_or_local(&self.target, leader)?.found,
         };
         let node = nodes.iter().find(|node| node.id() == leader.map(i64::from));

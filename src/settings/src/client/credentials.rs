@@ -32,6 +32,11 @@ const SECRETS: &[&str] = &[
     "ssl.key.pem",
 ];
 
+/// Returns whether the setting `key` holds a secret.
+pub fn is_secret_key(key: &str) -> bool {
+    SECRETS.contains(&key)
+}
+
 /// Returns whether `value` is a reference to a secret instead of a literal secret.
 pub fn is_reference(value: &str) -> bool {
     let prefixes = ["file:", "env:", "command:"];
@@ -51,7 +56,7 @@ pub fn warn_of_command_line_secret(argument: &str) {
 /// in a connection profile.
 pub fn check_no_secret(setting: &str) -> Result<(), Usage> {
     let (key, value) = setting.split_once('=').unwrap_or((setting, ""));
-    if SECRETS.contains(&key) && !is_reference(value) {
+    if is_secret_key(key) && !is_reference(value) {
         Err(Usage(format!(
             "a profile cannot store secrets: use {key}=file:PATH, {key}=env:NAME or \
              {key}=command:WORDS"

@@ -8,5 +8,6 @@ pub mod profiles;
 mod target;
 
 pub use target::{
-    BlockingClient, ResolvedTarget, Target, client_config, client_config_from_secret,
+    ANALYTICS_URL_KEY, BlockingClient, REGISTRY_URL_KEY, ResolvedTarget, Target, client_config,
+    client_config_from_secret,
 };

@@ -53,6 +53,14 @@ pub(super) fn chosen(name: Option<&str>) -> anyhow::Result<Cluster> {
     })
 }
 
+/// Returns the directory for the secrets of the profiles that were imported from a file.
+///
+/// # Errors
+/// There is no home directory.
+pub fn imported_secrets_dir() -> anyhow::Result<PathBuf> {
+    Ok(std::path::absolute(path()?)?.with_file_name("imported-secrets"))
+}
+
 fn path() -> anyhow::Result<PathBuf> {
     let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let home = || set("HOME").map(|home| PathBuf::from(home).join(".config"));

@@ -20,6 +20,15 @@ use super::{client_file, profiles};
 /// The environment variable with the bootstrap servers, used if no flag sets them.
 const BOOTSTRAP: &str = "TAILWATER_BOOTSTRAP";
 
+/// The environment variable with the default of `-F`, used if no flag selects a cluster.
+const COMMAND_CONFIG: &str = "TAILWATER_COMMAND_CONFIG";
+
+/// The client property with the URL of the cluster's schema registry.
+pub const REGISTRY_URL_KEY: &str = "schema.registry.url";
+
+/// The client property with the URL of the cluster's analytics service.
+pub const ANALYTICS_URL_KEY: &str = "analytics.url";
+
 /// The blocking client that the commands use.
 pub type BlockingClient = Client<Thread>;
 
@@ -31,6 +40,40 @@ pub struct ResolvedTarget {
     pub settings: Vec<String>,
 }
 
+impl ResolvedTarget {
+    /// Reads a client properties file alone, without profiles or the environment. `bootstrap` is
+    /// empty if the file names no servers.
+    ///
+    /// # Errors
+    /// The file cannot be read or parsed.
+    pub fn of_file(path: &Path) -> anyhow::Result<Self> {
+        let file = client_file::read(path, is_supported)?;
+        if !file.ignored_security_keys.is_empty() {
+            warn_of_ignored_keys(&file.ignored_security_keys);
+        }
+
+        let mut resolved = Self {
+            bootstrap: String::new(),
+            settings: Vec::new(),
+        };
+        for (key, value) in file.settings {
+            if is_servers_key(&key) {
+                resolved.bootstrap = value;
+            } else {
+                resolved.settings.push(format!("{key}={value}"));
+            }
+        }
+        Ok(resolved)
+    }
+
+    /// Returns the value of a client property, unless it is unset or empty.
+    pub fn property(&self, key: &str) -> Option<&str> {
+        let mut latest_first = self.settings.iter().rev();
+        let value = latest_first.find_map(|setting| setting.strip_prefix(key)?.strip_prefix('='));
+        value.filter(|value| !value.is_empty())
+    }
+}
+
 /// The options that select a cluster and configure the client.
 #[derive(Debug, Clone, Default, Args)]
 pub struct Target {
@@ -38,7 +81,8 @@ pub struct Target {
     /// localhost:9092]
     #[arg(short = 'b', long, visible_aliases = ["bootstrap-server", "brokers"], alias = "broker-list", global = true, value_name = "HOST:PORT,...")]
     bootstrap: Option<String>,
-    /// Client properties file, as used by Kafka's tools
+    /// Client properties file, as used by Kafka's tools [default: $TAILWATER_COMMAND_CONFIG, unless
+    /// a flag selects a cluster]
     #[arg(
         id = "command-config",
         short = 'F',
@@ -90,6 +134,11 @@ impl Target {
         }
     }
 
+    /// Returns whether `-b` was given.
+    pub fn has_bootstrap_flag(&self) -> bool {
+        self.bootstrap.is_some()
+    }
+
     /// Returns whether a flag selects the cluster, rather than the environment or the active
     /// profile.
     pub fn is_explicit(&self) -> bool {
@@ -108,6 +157,19 @@ impl Target {
     /// The servers come from the first of these that names any: `-b`, `-X`, `-F`, `--profile`, the
     /// environment, and the active profile.
     pub fn resolved(&self) -> anyhow::Result<ResolvedTarget> {
+        // The file in the environment takes the place of `-F` and of the active profile. Its
+        // credentials are not meant for a cluster that a flag selects.
+        if !self.is_explicit()
+            && let Some(file) = std::env::var_os(COMMAND_CONFIG).filter(|file| !file.is_empty())
+        {
+            let with_file = Self {
+                bootstrap: std::env::var(BOOTSTRAP).ok(),
+                file: Some(file.into()),
+                ..self.clone()
+            };
+            return with_file.resolved();
+        }
+
         let mut profile = profiles::chosen(self.profile.as_deref())?;
         let is_named = self.profile.is_some();
 
@@ -180,11 +242,7 @@ impl Target {
                 credentials::warn_of_command_line_secret(&format!("-X {key}"));
             }
             if !ignored_keys.is_empty() {
-                let keys = ignored_keys.join(", ");
-                notice!(
-                    "warning: ignoring unsupported keys: {}",
-                    keys.escape_debug()
-                );
+                warn_of_ignored_keys(ignored_keys);
             }
         });
     }
@@ -228,6 +286,14 @@ impl Target {
         let config = self.config()?;
         Ok(block_on(Client::connect(Thread::default(), config))?)
     }
+}
+
+fn warn_of_ignored_keys(keys: &[String]) {
+    let keys = keys.join(", ");
+    notice!(
+        "warning: ignoring unsupported keys: {}",
+        keys.escape_debug()
+    );
 }
 
 /// Returns whether a key of a properties file names the bootstrap servers.
@@ -283,8 +349,8 @@ pub fn client_config(bootstrap: &str, settings: &[String]) -> anyhow::Result<Con
 ///
 /// # Errors
 /// Fails like [`client_config`]. Also fails if the file has an unsupported security setting, or if
-/// it names servers other than `bootstrap`, because its credentials are meant only for those
-/// servers.
+/// it names servers and `bootstrap` has another, because its credentials are meant only for the
+/// servers that it names.
 pub fn client_config_from_secret(path: &Path, bootstrap: &str) -> anyhow::Result<Config> {
     let file = client_file::read(path, is_supported)?;
     // The key is not shown, because in a line without a separator it includes the value.
@@ -296,7 +362,15 @@ pub fn client_config_from_secret(path: &Path, bootstrap: &str) -> anyhow::Result
     let mut settings = Vec::new();
     for (key, value) in file.settings {
         if is_servers_key(&key) {
-            anyhow::ensure!(value.trim() == bootstrap, "its {key} is not {bootstrap}");
+            let is_listed = |server: &str| {
+                value
+                    .split(',')
+                    .any(|listed| listed.trim() == server.trim())
+            };
+            anyhow::ensure!(
+                bootstrap.split(',').all(is_listed),
+                "its {key} is not {bootstrap}"
+            );
         } else {
             settings.push(format!("{key}={value}"));
         }
@@ -333,6 +407,8 @@ fn set(config: &mut Config, key: &str, value: &str) -> anyhow::Result<bool> {
                 _ => return Err(invalid().into()),
             };
         }
+        // These keys are not for the Kafka client. The commands that call the services read them.
+        REGISTRY_URL_KEY | ANALYTICS_URL_KEY => {}
         _ => return Ok(false),
     }
     Ok(true)
@@ -348,6 +424,14 @@ mod tests {
         std::fs::write(&file, "sasl.passwordhunter2\n").unwrap();
         let error = client_config_from_secret(file.path(), "a:1").unwrap_err();
         assert!(!format!("{error:#}").contains("hunter2"));
+    }
+
+    #[test]
+    fn secret_serves_only_the_servers_that_it_lists() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "bootstrap.servers=a:1, b:1\n").unwrap();
+        assert!(client_config_from_secret(file.path(), "b:1").is_ok());
+        assert!(client_config_from_secret(file.path(), "b:1,c:1").is_err());
     }
 
     #[test]
