@@ -7,6 +7,7 @@
 //! budget*, which allows one acknowledgement in 1,000 to miss `--latency-target`.
 
 use std::collections::BTreeMap;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -15,6 +16,7 @@ use axum::body::Bytes;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 
+use tailwater_security::{HttpLogin, LoginOutcome};
 use tailwater_shards::{ShardId, ShardMetrics};
 
 use crate::budget::ErrorBudget;
@@ -82,7 +84,12 @@ pub struct BrokerViews {
     /// Returns why the broker could not yet take over from another node, since it started or was
     /// fenced. Must not block.
     pub in_sync_wait: Box<dyn Fn() -> Option<String> + Send + Sync>,
+    /// Starts to check a Kafka user's credentials and permissions. Must not block.
+    pub check_login: Box<dyn Fn(HttpLogin) -> LoginCheck + Send + Sync>,
 }
+
+/// The check of a Kafka user, which is in progress in the broker.
+pub type LoginCheck = Pin<Box<dyn Future<Output = LoginOutcome> + Send>>;
 
 /// A callback that returns what the broker's startup waits for, if anything.
 pub(crate) struct StartupWait(pub(crate) Box<dyn Fn() -> Option<String> + Send + Sync>);
@@ -395,6 +402,7 @@ mod tests {
         let is_fenced = Arc::new(AtomicBool::new(true));
         let flag = Arc::clone(&is_fenced);
         state.set_views(BrokerViews {
+            check_login: Box::new(|_| unreachable!("no client is a Kafka user")),
             connections: Box::new(Vec::new),
             partitions: Box::new(Vec::new),
             partition_counts: Box::new(BTreeMap::new),

@@ -7,7 +7,7 @@
 //! run on another thread, so that health checks are never delayed.
 
 use std::io;
-use std::net::TcpListener as StdListener;
+use std::net::{SocketAddr, TcpListener as StdListener};
 use std::sync::Arc;
 
 use std::time::Instant;
@@ -28,7 +28,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use crate::auth::AdminAuth;
+use crate::auth::{AdminAuth, Admission, Peer, check_user};
 use crate::broker_state::{BrokerState, Readiness, ShardSampler};
 use crate::connections::{Connection, Connections};
 use crate::latency;
@@ -51,7 +51,12 @@ pub(crate) async fn serve(
             return std::future::pending().await;
         };
         let listener = TcpListener::from_std(listener)?;
-        accept(&listener, router(Arc::clone(&state)), Arc::new(auth)).await;
+        let site = Site {
+            router: router(Arc::clone(&state)),
+            auth,
+            state: Arc::clone(&state),
+        };
+        accept(&listener, Arc::new(site)).await;
         io::Result::Ok(())
     };
 
@@ -74,13 +79,26 @@ async fn sample(state: &BrokerState) {
     }
 }
 
-async fn accept(listener: &TcpListener, router: Router, auth: Arc<AdminAuth>) {
+/// The state that all connections share.
+struct Site {
+    router: Router,
+    auth: AdminAuth,
+    state: Arc<BrokerState>,
+}
+
+async fn accept(listener: &TcpListener, site: Arc<Site>) {
     let connections = Connections::default();
     loop {
         match listener.accept().await {
-            Ok((stream, _)) => {
-                let connection = Arc::new(connections.register(Instant::now()));
-                tokio::spawn(open(stream, router.clone(), connection, Arc::clone(&auth)));
+            Ok((stream, address)) => {
+                let address = SocketAddr::new(address.ip().to_canonical(), address.port());
+                let connection = Arc::new(connections.register(address.ip(), Instant::now()));
+                tokio::spawn(serve_until_evicted(
+                    stream,
+                    address,
+                    connection,
+                    Arc::clone(&site),
+                ));
                 // Let an evicted connection close before accepting the next one.
                 tokio::task::yield_now().await;
             }
@@ -92,87 +110,71 @@ async fn accept(listener: &TcpListener, router: Router, auth: Arc<AdminAuth>) {
     }
 }
 
-/// Response to a loopback request with a non-local `Host` header, which may be a DNS rebinding
-/// attack.
-const INVALID_HOST_MESSAGE: &str =
-    "invalid Host header: on a loopback connection, use localhost or a loopback address\n";
-
-/// Returns whether the `Host` header is absent, `localhost` or a loopback address.
-fn has_local_host_header(headers: &axum::http::HeaderMap) -> bool {
-    let Some(host) = headers.get(header::HOST) else {
-        // Browsers always send `Host`.
-        return true;
-    };
-
-    let host = host.to_str().unwrap_or_default();
-    let name = match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-        Some((name, _)) => name,
-        None => host.split_once(':').map_or(host, |(name, _)| name),
-    };
-    name == "localhost"
-        || name
-            .parse()
-            .is_ok_and(|ip: std::net::IpAddr| ip.to_canonical().is_loopback())
-}
-
-/// Performs the TLS handshake, if configured, and serves the connection.
-async fn open(
+/// Serves a connection from `address` until it ends or is evicted, also in mid-handshake.
+async fn serve_until_evicted(
     stream: TcpStream,
-    router: Router,
+    address: SocketAddr,
     connection: Arc<Connection>,
-    auth: Arc<AdminAuth>,
+    site: Arc<Site>,
 ) {
     let is_local = stream
         .local_addr()
         .is_ok_and(|addr| addr.ip().to_canonical().is_loopback());
-    let Some(tls) = &auth.tls else {
-        return serve_http(stream, router, connection, is_local, auth).await;
+    let peer = Peer { address, is_local };
+
+    tokio::select! {
+        () = open(stream, peer, Arc::clone(&connection), site) => {}
+        () = connection.closed() => {
+            tracing::debug!("admin connection evicted at the connection limit");
+        }
+    }
+}
+
+/// Performs the TLS handshake, if configured, and serves the connection.
+async fn open(stream: TcpStream, peer: Peer, connection: Arc<Connection>, site: Arc<Site>) {
+    let Some(tls) = &site.auth.tls else {
+        return serve_http(stream, peer, connection, site).await;
     };
 
     let opening = TlsAcceptor::from(Arc::clone(tls)).accept(stream);
     match timeout(HEADER_TIMEOUT, opening).await {
-        Ok(Ok(stream)) => serve_http(stream, router, connection, is_local, auth).await,
+        Ok(Ok(stream)) => serve_http(stream, peer, connection, site).await,
         Ok(Err(error)) => tracing::debug!("admin API TLS handshake failed: {error}"),
         Err(_) => tracing::debug!("admin API TLS handshake timed out"),
     }
 }
 
-/// Serves a connection's requests until it is closed, evicted or too old. `is_local` says whether
-/// the client connected to a loopback address.
+/// Serves a connection's requests until it is closed or too old.
 async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    router: Router,
+    peer: Peer,
     connection: Arc<Connection>,
-    is_local: bool,
-    auth: Arc<AdminAuth>,
+    site: Arc<Site>,
 ) {
-    let service = TowerToHyperService::new(router);
-    let activity = Arc::clone(&connection);
+    let service = TowerToHyperService::new(site.router.clone());
     let service = service_fn(move |request: hyper::Request<Incoming>| {
-        activity.touch(Instant::now());
-
-        // A local client needs no credentials, but must use a local `Host`. A remote one must
-        // authenticate.
-        let has_foreign_host = is_local && !has_local_host_header(request.headers());
-        let rejection = if is_local {
-            None
-        } else {
-            auth.rejection(request.uri().path(), request.headers())
-        };
+        connection.touch(Instant::now());
+        let admission = site
+            .auth
+            .admit(peer, request.uri().path(), request.headers());
 
         // The handler runs only when this future is awaited, so a rejected request never reaches
         // it.
         let pending = service.call(request);
-        let activity = Arc::clone(&activity);
+        let connection = Arc::clone(&connection);
+        let state = Arc::clone(&site.state);
         async move {
-            if let Some(rejection) = rejection {
-                return Ok(rejection);
+            let checked = match admission {
+                Ok(Admission::Granted) => Ok(()),
+                Ok(Admission::AsUser(login)) => check_user(&state, login).await,
+                Err(rejection) => Err(rejection),
+            };
+            if let Err(rejection) = checked {
+                return Ok(rejection.into_response());
             }
-            if has_foreign_host {
-                return Ok((StatusCode::FORBIDDEN, INVALID_HOST_MESSAGE).into_response());
-            }
+
             let response = pending.await;
-            activity.touch(Instant::now());
+            connection.touch(Instant::now());
             response
         }
     });
@@ -184,13 +186,7 @@ async fn serve_http(
         .max_headers(HEADERS_MAX)
         .serve_connection(TokioIo::new(stream), service);
 
-    let ended = tokio::select! {
-        ended = timeout(CONNECTION_LIFETIME_MAX, served) => ended,
-        () = connection.closed() => {
-            return tracing::debug!("admin connection evicted at the connection limit");
-        }
-    };
-    match ended {
+    match timeout(CONNECTION_LIFETIME_MAX, served).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!("admin connection failed: {error}"),
         Err(_) => tracing::debug!("admin connection reached its maximum lifetime"),

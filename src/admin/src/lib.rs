@@ -9,8 +9,8 @@
 //! priority than the shards in case they occupy every CPU. The API is read-only, and must not
 //! depend on how requests are served or data is stored.
 //!
-//! See `limits` for the protection against hostile clients. Beyond `limits::CONNECTIONS_MAX` the
-//! longest-idle connection is evicted. A request that is too slow or too large closes its
+//! See `limits` for the protection against hostile clients. Beyond `limits::CONNECTIONS_MAX` a
+//! connection of the busiest host is evicted. A request that is too slow or too large closes its
 //! connection, and every connection has a maximum lifetime. Only one rendered metrics page is
 //! cached between requests.
 #![allow(
@@ -54,7 +54,7 @@ use tokio::sync::Notify;
 
 pub use auth::AdminAuth;
 use broker_state::BrokerState;
-pub use broker_state::BrokerViews;
+pub use broker_state::{BrokerViews, LoginCheck};
 pub use host::Volume;
 pub use metric_family::{MetricFamily, SampleValue};
 pub use node::{Diagnostics, NodeDescription};
@@ -129,7 +129,7 @@ impl StatusHandle {
 
 impl Admin {
     /// Starts the server. `/readyz` reports that the broker is not ready until it is marked as
-    /// serving. `version` is reported as the broker's version, and `auth` authenticates remote
+    /// serving. `version` is reported as the broker's version, and `auth` authenticates the
     /// clients.
     ///
     /// # Errors

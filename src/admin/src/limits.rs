@@ -2,12 +2,16 @@
 
 use std::time::Duration;
 
-/// Maximum open connections. At the limit the longest-idle one is closed, so idle clients cannot
-/// lock others out.
+/// Maximum open connections. At the limit the longest-idle one of the address that has the most is
+/// closed, so neither idle clients nor one busy host can lock others out.
 pub(crate) const CONNECTIONS_MAX: usize = 16;
 
 /// Time allowed for the headers of each request to arrive. The connection is closed after that.
 pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Time allowed for the broker to check a Kafka user, including the wait behind other logins from
+/// the same address. The request then gets status 504.
+pub(crate) const LOGIN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Maximum lifetime of a connection. It is then closed even in mid-response, which limits how long
 /// a slow reader can hold a response in memory.

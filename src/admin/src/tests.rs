@@ -215,6 +215,7 @@ fn link_metrics_escape_topic_names_and_omit_unknown_values() {
     let (admin, status) = serving();
     let topic = serde_json::json!({"link": "l", "topic": "a\"} 1\nb\t\\", "lag_records": 3, "lag_seconds": null});
     status.set_views(crate::BrokerViews {
+        check_login: Box::new(|_| unreachable!("no client is a Kafka user")),
         metrics: Box::new(Vec::new),
         cluster_gauges: Box::new(serde_json::Value::default),
         is_fenced: Box::new(|| false),
@@ -240,6 +241,7 @@ fn health_checks_do_not_wait_for_a_scrape() {
     let barrier = std::sync::Arc::new(std::sync::Barrier::new(2));
     let in_scrape = std::sync::Arc::clone(&barrier);
     status.set_views(crate::BrokerViews {
+        check_login: Box::new(|_| unreachable!("no client is a Kafka user")),
         metrics: Box::new(move || {
             in_scrape.wait();
             in_scrape.wait();

@@ -41,6 +41,7 @@ pub(crate) fn views(running: &RunningServer) -> BrokerViews {
         partitions,
         partition_counts,
     } = running.shard_queries();
+    let logins = running.admin_logins();
     let links = running.links();
     let runtime = running.runtime();
     let collector = running.metrics_collector();
@@ -70,6 +71,7 @@ pub(crate) fn views(running: &RunningServer) -> BrokerViews {
         }),
         is_fenced: Box::new(move || node.as_ref().is_some_and(|node| !node.is_ready())),
         in_sync_wait: Box::new(move || in_sync_wait.get()),
+        check_login: Box::new(move |login| Box::pin(logins.clone().check(login))),
         links: Box::new(move || link_rows(&links.local_statuses(), topics_max)),
         // Each `take` requests a fresh list from the shards.
         connections: Box::new(move || connections.take().iter().map(connection).collect()),

@@ -13,6 +13,7 @@ mod acl;
 mod acls;
 mod asn1;
 mod authorizer;
+mod http_login;
 mod mapping;
 mod mqtt_rule;
 mod oauth_bearer;
@@ -38,6 +39,7 @@ pub use acl::{
 };
 pub use acls::{AclDecision, Acls};
 pub use authorizer::{CLUSTER_NAME, CachingAuthorizer, Rules};
+pub use http_login::{HttpCredentials, HttpLogin, LoginOutcome};
 pub use mapping::{Mapping, MappingError};
 pub use mqtt_rule::{CLIENT_ID_PLACEHOLDER, MQTT_RULE_PREFIX, MqttRuleError, USER_PLACEHOLDER};
 pub use oauth_bearer::{Bearer, client_first_bearer, parse_bearer};

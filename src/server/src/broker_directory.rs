@@ -9,13 +9,39 @@
 //! metadata, and leaves out the brokers that lack this listener. `image.cluster()` tells the two
 //! cases apart: it is `None` on a standalone broker.
 
+use std::rc::Rc;
+use std::sync::Arc;
+
 use tailwater_metadata::error_code::{LEADER_NOT_AVAILABLE, LISTENER_NOT_FOUND};
 use tailwater_metadata::{BrokerRegistration, ClusterImage, MetadataImage, PartitionState};
+use tailwater_shards::{sleep, spawn_blocking_io};
 use tailwater_wire::StrBytes;
 use tailwater_wire::messages::BrokerId;
 
+use crate::config::BrokerAddressObserver;
 use crate::config::advertised_brokers::{Node, kafka_uuid};
+use crate::constants::BROKER_ADDRESSES_INTERVAL;
 use crate::shard::Shard;
+
+/// Tells `observer` the addresses of the registered brokers whenever they have changed. Never
+/// returns. `server` returns the listener's server, or `None` while the shard is not running.
+pub(crate) async fn report_broker_addresses(
+    observer: &Arc<dyn BrokerAddressObserver>,
+    server: impl Fn() -> Option<Rc<Shard>>,
+) {
+    let mut reported = Vec::new();
+    loop {
+        sleep(BROKER_ADDRESSES_INTERVAL).await;
+        let addresses = server().map_or_else(Vec::new, |server| server.registered_addresses());
+        if addresses.is_empty() || addresses == reported {
+            continue;
+        }
+
+        reported.clone_from(&addresses);
+        let observer = Arc::clone(observer);
+        spawn_blocking_io(move || observer.on_change(&addresses)).await;
+    }
+}
 
 impl Shard {
     /// Returns a broker as it is advertised on this listener, or `None` if it is unknown, is fenced
@@ -46,6 +72,14 @@ impl Shard {
         image
             .cluster()
             .map_or_else(Vec::new, |cluster| self.nodes_of(cluster, true))
+    }
+
+    /// Returns the `HOST:PORT` of each broker of a cluster that has this listener, ordered by ID.
+    fn registered_addresses(&self) -> Vec<String> {
+        let image = self.broker.image();
+        let brokers = image.cluster().into_iter().flat_map(ClusterImage::brokers);
+        let nodes = brokers.filter_map(|broker| self.node_of(broker));
+        nodes.map(|node| node.address()).collect()
     }
 
     /// Chooses the broker among `live` to which clients send admin requests, or -1 if `live` is

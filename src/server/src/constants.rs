@@ -260,6 +260,19 @@ pub(crate) const AUTH_JOBS_MAX: u64 = 16;
 /// connections of one shard to keep two worker threads busy.
 pub(crate) const AUTH_JOBS_PER_OWNER_MAX: u64 = 2;
 
+/// The maximum logins to the admin API that are checked at once, or are serving the delay after a
+/// failure. Each is from another client address. Others wait for as long as their clients stay
+/// connected.
+pub(crate) const ADMIN_LOGINS_MAX: u64 = 4;
+
+/// The maximum logins that the admin API has sent and shard 0 has not received yet. Further senders
+/// wait.
+pub(crate) const ADMIN_LOGINS_QUEUED_MAX: usize = 16;
+
+/// The interval at which a cluster node looks for changed broker addresses, if its process wants to
+/// know them.
+pub(crate) const BROKER_ADDRESSES_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The maximum time that shutdown waits for the last audit log entries before it logs an error.
 pub(crate) const AUDIT_STOP_MAX: Duration = Duration::from_secs(2);
 

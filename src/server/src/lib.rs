@@ -56,9 +56,9 @@ mod security;
 mod shard;
 
 pub use config::{
-    Advertised, ConnectionLimits, ESTIMATED_IOPS_FILE_NAME, FirstUser, ListenerConfig, LogShards,
-    Loggers, Mechanism, OAuth, ProcessHandles, Protocol, Sasl, SecurityConfig, ServerConfig,
-    ShardDirect,
+    Advertised, BrokerAddressObserver, ConnectionLimits, ESTIMATED_IOPS_FILE_NAME, FirstUser,
+    ListenerConfig, LogShards, Loggers, Mechanism, OAuth, ProcessHandles, Protocol, Sasl,
+    SecurityConfig, ServerConfig, ShardDirect,
 };
 pub use constants::cluster_file_descriptors;
 pub use error::{ServeError, StartError};
@@ -83,6 +83,7 @@ pub use observability::shard_query::{ConnectionInfo, ShardQueries, ShardQuery};
 pub use observability::shard_report::DiskSpace;
 pub use observability::share_progress::ShareProgress;
 pub use observability::wait_reason::WaitReason;
+pub use security::AdminLogins;
 pub use tailwater_broker::metrics::{LogMetrics, Traffic};
 pub use tailwater_client::Address;
 pub use tailwater_cluster::{ClusterConfig, Survivor, Voter, recover_quorum};

@@ -71,7 +71,7 @@ const LEADING_KEYS: &[Key] = &[
         default: None,
         doc: "Address of the admin HTTP API, which serves /metrics, /healthz (or /health), \
               /readyz (or /ready), /v1/latency and /v1/slow. Remote clients must authenticate \
-              with a bearer token or a client certificate. The health and readiness checks need \
+              with the admin token, a client certificate or, over TLS, as a Kafka user. The health and readiness checks need \
               no authentication. Default: disabled.",
     },
     Key {
@@ -79,13 +79,22 @@ const LEADING_KEYS: &[Key] = &[
         shape: "FILE",
         default: None,
         doc: "File whose first line is the admin API token. Remote clients send it as a bearer \
-              token or as the HTTP Basic password.",
+              token or as the HTTP Basic password. With --secure, the default is the generated \
+              admin.token.",
     },
     Key {
         name: "admin-tls",
         shape: SWITCH,
         default: Some("false"),
-        doc: "Serve the admin API over TLS, using the tls-cert certificate as loaded at startup.",
+        doc: "Serve the admin API over TLS, using the tls-cert certificate as loaded at startup. \
+              --secure turns this on.",
+    },
+    Key {
+        name: "admin-authenticate-loopback",
+        shape: SWITCH,
+        default: Some("false"),
+        doc: "Require authentication from the admin API's clients on loopback too. --secure turns \
+              this on.",
     },
     Key {
         name: "admin-client-ca",
@@ -225,7 +234,7 @@ const LEADING_KEYS: &[Key] = &[
         default: None,
         doc: "PEM file with the certificate chain for serving the schema registry, the HTTP API, \
               the analytics service and the gateways over TLS. Required on an address other than \
-              loopback.",
+              loopback. With --secure, the default is the generated certificate.",
     },
     Key {
         name: "services-tls-key",
@@ -241,7 +250,8 @@ const LEADING_KEYS: &[Key] = &[
         doc: "Allow the schema registry, the HTTP API, the analytics service and the gateways on \
               an address other than loopback without TLS or without authentication, for example \
               behind a proxy that provides them. Also allow PLAIN and bearer tokens on a Kafka \
-              listener without TLS that is not on loopback.",
+              listener without TLS that is not on loopback. With --secure, these services then do \
+              not use the generated certificate.",
     },
     Key {
         name: "services-hosts",

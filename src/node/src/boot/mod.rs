@@ -404,6 +404,7 @@ pub(crate) fn admin_auth(
         services_token: None,
         tls: None,
         is_mutual: trust.is_some(),
+        authenticates_loopback: settings.switch("admin-authenticate-loopback")?,
     };
 
     if !uses_tls {

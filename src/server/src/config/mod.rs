@@ -34,7 +34,7 @@ use crate::memory::request_memory::large_frames_bytes;
 use crate::observability::series_limits::SeriesLimits;
 
 pub(crate) use cluster::CLUSTER_LISTENER;
-pub use process::{Loggers, ProcessHandles};
+pub use process::{BrokerAddressObserver, Loggers, ProcessHandles};
 pub use security::{FirstUser, OAuth, Sasl, SecurityConfig};
 pub use tailwater_security::{Mechanism, Protocol};
 

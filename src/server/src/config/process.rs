@@ -26,6 +26,15 @@ pub struct ProcessHandles {
     pub startup_wait_max: Option<Duration>,
     /// Why a server that is ready could not yet take over from another node.
     pub in_sync_wait: WaitReason,
+    /// The observer of the brokers' addresses. A standalone broker never calls it.
+    pub broker_addresses: Option<Arc<dyn BrokerAddressObserver>>,
+}
+
+/// An observer of the addresses that a cluster's brokers advertise on the first listener.
+pub trait BrokerAddressObserver: Debug + Send + Sync {
+    /// Receives the `HOST:PORT` of every registered broker, including the fenced ones, ordered by
+    /// node ID. The method is called on another thread after each change, and may block.
+    fn on_change(&self, addresses: &[String]);
 }
 
 /// The log levels of a process, which clients read and change as `BROKER_LOGGER` configs (KIP-412).

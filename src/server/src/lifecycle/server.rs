@@ -27,6 +27,7 @@ use crate::observability::metrics_collector::MetricsCollector;
 use crate::observability::runtime_status::RuntimeStatus;
 use crate::observability::shard_query::ShardQueries;
 use crate::observability::wait_reason::WaitReason;
+use crate::security::AdminLogins;
 
 /// The longest that an embedded server waits for a restore. Its caller cannot interrupt the wait.
 const EMBEDDED_STARTUP_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -96,6 +97,7 @@ impl Server {
         let (context, started) = ServerContext::new(config)?;
         let shutdown = context.shutdown();
         let shard_queries = context.shard_queries.clone();
+        let admin_logins = context.admin_logins.clone();
         let metrics_collector = MetricsCollector::new(
             &context.config,
             context.metrics_queries.clone(),
@@ -123,6 +125,7 @@ impl Server {
                     info,
                     shutdown,
                     shard_queries,
+                    admin_logins,
                     metrics_collector,
                     links,
                     node_status,
@@ -345,6 +348,7 @@ pub struct RunningServer {
     info: StartInfo,
     shutdown: Shutdown,
     shard_queries: ShardQueries,
+    admin_logins: AdminLogins,
     metrics_collector: MetricsCollector,
     links: Arc<Links>,
     node_status: Option<Arc<NodeStatus>>,
@@ -390,6 +394,11 @@ impl RunningServer {
     /// Returns the queries that list connections and partitions.
     pub fn shard_queries(&self) -> ShardQueries {
         self.shard_queries.clone()
+    }
+
+    /// Returns the handle that checks the Kafka users who call the admin API.
+    pub fn admin_logins(&self) -> AdminLogins {
+        self.admin_logins.clone()
     }
 
     /// Returns a new collector of the metrics of topics, partitions, groups, errors, memory and

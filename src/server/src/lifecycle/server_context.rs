@@ -33,7 +33,7 @@ use crate::net::balancer::MigrationTargets;
 use crate::net::user_connections::UserConnections;
 use crate::observability::metrics_collector::MetricsQueries;
 use crate::observability::shard_query::ShardQueries;
-use crate::security::{AuditSink, ListenerSecurity};
+use crate::security::{AdminLoginQueue, AdminLogins, AuditSink, ListenerSecurity};
 
 /// State shared by all shards of one server, created before they start.
 pub struct ServerContext {
@@ -50,6 +50,9 @@ pub struct ServerContext {
     pub(super) opened: Shutdown,
     pub(super) shard_queries: ShardQueries,
     pub(super) metrics_queries: MetricsQueries,
+    pub(super) admin_logins: AdminLogins,
+    /// The logins to the admin API that wait for a check. Only shard 0 has this queue.
+    pub(super) admin_login_queue: PerShard<AdminLoginQueue>,
     /// Opens at shutdown when every shard has drained its client connections.
     pub(super) drained: Barrier,
     /// Opens at shutdown when every shard has stopped its broker.
@@ -132,6 +135,7 @@ impl ServerContext {
 
         let shutdown = Shutdown::new();
         let (sender, receiver) = sync_channel(1);
+        let (admin_logins, admin_login_queue) = AdminLogins::new();
         let audit = config.security.audit_log.as_deref().map(AuditSink::parse);
         let fetched_bytes = config.memory_plan().links_bytes;
         let context = Self {
@@ -158,6 +162,8 @@ impl ServerContext {
             broker_mesh: PerShard::new(tailwater_broker::broker_mesh(shards)),
             shard_queries: ShardQueries::new(shards),
             metrics_queries: MetricsQueries::new(shards),
+            admin_logins,
+            admin_login_queue: PerShard::new([admin_login_queue]),
             shard_addrs: OnceLock::new(),
             identities: OnceLock::new(),
             listener_securities: listener_securities.into_iter().map(Arc::new).collect(),

@@ -29,6 +29,7 @@ use tailwater_shards::{
     set_buffer_cache_limit, set_clock_state, shard, spawn, timeout,
 };
 
+use crate::broker_directory::report_broker_addresses;
 use crate::config::advertised_brokers::kafka_uuid;
 use crate::config::{ConnectionLimits, LogShards};
 use crate::constants::{DRAIN_BARRIER_MAX, DRAIN_MAX, STORAGE_SHUTDOWN_MAX};
@@ -154,6 +155,8 @@ impl ShardMain {
         }
         let links_task = spawn("links", Rc::clone(&this).run_links());
         let metrics_task = spawn("metrics", Rc::clone(&this).serve_metrics(me));
+        let process_task =
+            (me == ShardId(0)).then(|| spawn("process", Rc::clone(&this).serve_process()));
 
         // Shard 0 starts all shards, and accepts connections until shutdown.
         let mut node = None;
@@ -173,6 +176,7 @@ impl ShardMain {
         context.stopping.triggered().await;
         drop(links_task);
         drop(metrics_task);
+        drop(process_task);
         this.stop(node).await;
         mesh.close();
     }
@@ -230,6 +234,26 @@ impl ShardMain {
                 .run(broker, cluster_id)
                 .await;
         }
+    }
+
+    /// Checks the users of the admin API, and reports the brokers' addresses to the process. Runs on
+    /// shard 0 until the future is dropped.
+    async fn serve_process(self: Rc<Self>) {
+        let config = &self.context.config;
+        let server = |listener| Some(self.servers(listener)?.bootstrap);
+
+        let queue = self.context.admin_login_queue.take(ShardId(0));
+        let logins = queue
+            .expect("shard 0 runs once")
+            .serve(&config.listeners, server);
+        let addresses = async {
+            if config.cluster.is_some()
+                && let Some(observer) = &config.process.broker_addresses
+            {
+                report_broker_addresses(observer, || server(0)).await;
+            }
+        };
+        join(logins, addresses).await;
     }
 
     /// Answers the admin API's queries for this shard's partitions, until the future is dropped. A

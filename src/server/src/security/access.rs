@@ -77,22 +77,31 @@ impl Access {
 
     /// Returns the principal's priority in shared budgets; see [`Authorizer::priority`].
     pub(crate) fn priority(&self, image: &MetadataImage) -> Priority {
-        let Some(rules) = image.settings().access.as_deref() else {
-            return Priority::Reserved;
-        };
-
-        let is_administrator = self.decisions.borrow_mut().is_allowed(
-            image.access_version(),
-            (rules, &image.security().acls),
-            Operation::Alter,
-            ResourceType::Cluster,
-            CLUSTER_NAME,
-        );
-        if is_administrator {
+        if self.is_allowed_on_cluster(image, Operation::Alter) {
             Priority::Reserved
         } else {
             Priority::Normal
         }
+    }
+
+    /// Returns whether the principal may perform `operation` on the cluster, outside of a Kafka
+    /// request. Everyone may if ACLs are not enforced.
+    pub(super) fn is_allowed_on_cluster(
+        &self,
+        image: &MetadataImage,
+        operation: Operation,
+    ) -> bool {
+        let Some(rules) = image.settings().access.as_deref() else {
+            return true;
+        };
+
+        self.decisions.borrow_mut().is_allowed(
+            image.access_version(),
+            (rules, &image.security().acls),
+            operation,
+            ResourceType::Cluster,
+            CLUSTER_NAME,
+        )
     }
 
     /// Sets the principal after a successful authentication.

@@ -7,6 +7,7 @@
 
 mod access;
 pub(crate) mod access_changes;
+mod admin_logins;
 mod audit;
 mod listener_security;
 mod peer_security;
@@ -16,6 +17,8 @@ mod sasl;
 mod shard_security;
 
 pub(crate) use access::{AUTHORIZED_OPERATIONS_OMITTED, Access, Authorizer};
+pub(crate) use admin_logins::AdminLoginQueue;
+pub use admin_logins::AdminLogins;
 pub(crate) use audit::{Action, Audit, AuditSink, Change, Event, Recorder};
 pub(crate) use listener_security::ListenerSecurity;
 pub(crate) use peer_security::{PeerSecurity, PeerSecurityError};

@@ -497,7 +497,7 @@ impl SaslAuthenticator {
 }
 
 /// Runs a password or token verification on a worker thread, when the client has its turn.
-async fn run_verification<T: Send + 'static>(
+pub(super) async fn run_verification<T: Send + 'static>(
     shard: &Shard,
     access: &Access,
     work: impl FnOnce() -> T + Send + 'static,
@@ -567,7 +567,12 @@ fn valid_token(shard: &Shard, id: &str) -> Option<Arc<Token>> {
 /// Looks up the account of a delegation token. The users' credentials are never consulted. An
 /// invalid token gets a *decoy*, an account with a made-up salt that no proof matches. The
 /// challenge therefore does not reveal that the token is invalid.
-async fn token_account(shard: &Shard, access: &Access, id: &str, scram: Scram) -> Account {
+pub(super) async fn token_account(
+    shard: &Shard,
+    access: &Access,
+    id: &str,
+    scram: Scram,
+) -> Account {
     let Some(secret) = shard.security.token_secret.clone() else {
         return Account::Unknown(Token::decoy(id, ""));
     };

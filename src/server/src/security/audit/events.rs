@@ -27,6 +27,8 @@ pub(crate) enum Action {
     Authenticate(&'static str, Option<&'static str>),
     /// An operation on a resource.
     Authorize(ApiKey, Operation, ResourceType),
+    /// An operation on the cluster, for a request to the admin HTTP API. That API only reads.
+    AuthorizeAdminApi(Operation),
 }
 
 /// An authentication or an authorization decision.
@@ -81,7 +83,10 @@ impl Event<'_> {
         match self.action {
             Action::Authenticate(..) if self.succeeded => Category::Authentication,
             Action::Authenticate(..) => Category::FailedAuthentication,
-            Action::Authorize(..) if !self.succeeded => Category::Denial,
+            Action::Authorize(..) | Action::AuthorizeAdminApi(_) if !self.succeeded => {
+                Category::Denial
+            }
+            Action::AuthorizeAdminApi(_) => Category::Access,
             Action::Authorize(
                 _,
                 Read | Write | Describe | DescribeConfigs | IdempotentWrite,

@@ -12,13 +12,13 @@
 use std::net::IpAddr;
 
 use serde_json::{Value, json};
-use tailwater_security::Operation;
 use tailwater_security::escape::one_line;
+use tailwater_security::{Operation, ResourceType};
 use tailwater_shards::wall_clock_ms;
 use tailwater_wire::ApiKey;
 
 use super::change::{AffectedResource, ChangeRecord, Text};
-use super::events::{Action, Category, Entry};
+use super::events::{Action, Category, Entry, Event};
 
 /// An OCSF `status_id` and its name.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -67,15 +67,36 @@ pub(super) fn event(entry: &Entry) -> String {
                 reason.map(|reason| json!({"status_detail": reason})).into(),
             ])
         }
-        Action::Authorize(api, operation, resource) => merge([
-            api_activity(api, operation, event.user),
-            json!({
-                "resources": [{"type": resource.name(), "name": event.name}],
-                "unmapped": {"acl_operation": operation.name()},
-            }),
-        ]),
+        Action::Authorize(api, operation, resource) => {
+            authorization(&event, kafka_api(api), operation, resource)
+        }
+        Action::AuthorizeAdminApi(operation) => {
+            let api = json!({"operation": "GET", "service": {"name": "admin"}});
+            authorization(&event, api, operation, ResourceType::Cluster)
+        }
     };
     line(&merge([common, times, source(event.host), fields]))
+}
+
+/// Returns the fields that describe an authorization decision for a request to `api`.
+fn authorization(
+    event: &Event<'_>,
+    api: Value,
+    operation: Operation,
+    resource: ResourceType,
+) -> Value {
+    merge([
+        api_activity(api, operation, event.user),
+        json!({
+            "resources": [{"type": resource.name(), "name": event.name}],
+            "unmapped": {"acl_operation": operation.name()},
+        }),
+    ])
+}
+
+/// Returns the value of the field `api` for a Kafka request.
+fn kafka_api(api: ApiKey) -> Value {
+    json!({"operation": api.name(), "service": {"name": "kafka"}})
 }
 
 /// Returns the audit log line for an administrative change.
@@ -87,7 +108,7 @@ pub(super) fn change(record: &ChangeRecord) -> String {
     let parts = [
         common("change", status, record.time_ms, 1),
         source(record.host),
-        api_activity(record.api, change.operation(), user.as_str()),
+        api_activity(kafka_api(record.api), change.operation(), user.as_str()),
         json!({"resources": [{"type": kind, "name": name, "data": change.details()}]}),
     ];
     line(&merge(parts))
@@ -143,7 +164,7 @@ fn source(host: IpAddr) -> Value {
 }
 
 /// Returns the fields of the class API Activity.
-fn api_activity(api: ApiKey, operation: Operation, user: &str) -> Value {
+fn api_activity(api: Value, operation: Operation, user: &str) -> Value {
     let (activity_id, activity) = match operation {
         Operation::Create | Operation::CreateTokens => (1, "Create"),
         Operation::Read
@@ -157,7 +178,7 @@ fn api_activity(api: ApiKey, operation: Operation, user: &str) -> Value {
         "class_uid": 6003, "class_name": "API Activity", "category_uid": 6,
         "activity_id": activity_id, "activity_name": activity, "type_uid": 600_300 + activity_id,
         "actor": {"user": {"name": user}},
-        "api": {"operation": api.name(), "service": {"name": "kafka"}},
+        "api": api,
     })
 }
 
