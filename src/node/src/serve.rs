@@ -128,17 +128,19 @@ impl Node {
 
         let (mut config, cpu_claims) = boot::server_config_with_claims(&settings)?;
 
-        // Have the broker create the SASL user that `--secure` has generated for the services.
+        // Have the broker create the SASL user that `--secure` has generated for the services, and
+        // keep the nodes in the client configuration files up to date.
         if let Some(secure) = &secure {
             let user = &mut config.security.services_user;
             user.clone_from(&secure.services_user);
+            config.process.broker_addresses = Some(secure.client_files.clone());
         }
 
         Ok(Self {
             admin_address: boot::admin_address(&settings)?,
             admin_auth: boot::admin_auth(&settings, &config)?,
             otlp: boot::otlp_config(&settings, &config)?,
-            next_steps: secure.map_or_else(String::new, |secure| secure.next_steps()),
+            next_steps: secure.map_or_else(String::new, |secure| secure.client_files.next_steps()),
             service_urls: Vec::new(),
             stops_on_hangup: false,
             settings,

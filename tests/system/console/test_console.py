@@ -509,16 +509,7 @@ def test_plain_and_bearer_users_are_audited(work, own_console):
 
 def test_secure_broker_serves_the_console_over_https(work, own_console):
     audit, secure = work / "audit", work / "data/secure"
-    flags = [
-        "--secure",
-        "--audit-log",
-        audit,
-        "--console-tls-cert",
-        secure / "server.pem",
-        "--console-tls-key",
-        secure / "server-key.pem",
-    ]
-    console, _ = own_console(*flags)
+    console, _ = own_console("--secure", "--audit-log", audit)
     admin = Visitor(console, secure / "ca.pem")
     admin.get("/topics", 303)
     admin.sign_in("admin", 401, "wrong")

@@ -55,9 +55,9 @@ class Cluster(Deployment):
         self.say("the cluster has formed")
         return self
 
-    def start_secure(self):
+    def start_secure(self, *flags):
         """Starts three voters with --secure. The first creates the credentials, and the others copy them."""
-        first, *others = self.add_voters("--secure")
+        first, *others = self.add_voters("--secure", *flags)
         first.start()
         first.wait_for_log("recovered")
         self.secure = first.data / "secure"

@@ -56,7 +56,9 @@ class Endpoints:
 
     def __init__(self, broker, names, ca=None):
         self.broker, self.ca = broker, ca
-        self.urls = {name: local_url("https" if ca and name != "console" else "http") for name in names}
+        self.urls = {
+            name: local_url("https" if ca and (name != "console" or broker.secure) else "http") for name in names
+        }
         self.flags = ["--services", ",".join(names), *(f"--{name}={authority(url)}" for name, url in self.urls.items())]
 
     def wait_until_ready(self):
@@ -73,15 +75,6 @@ class SupervisedServices(Endpoints):
     def __init__(self, broker, names, *flags):
         super().__init__(broker, names, broker.ca)
         self.flags += flags
-        if secure := broker.secure:
-            self.flags += [
-                "--services-tls-cert",
-                secure / "server.pem",
-                "--services-tls-key",
-                secure / "server-key.pem",
-                "--services-ca",
-                self.ca,
-            ]
 
     def start(self):
         """Starts the broker with its services."""

@@ -28,6 +28,7 @@ from system.harness.cli import BINARY, Cli
 from system.harness.cluster import TwoShardBroker
 from system.harness.installation import JARS, JAVA
 from system.harness.ports import free_address, wait_for_port
+from system.harness.web import request
 
 MECHANISMS = ["SCRAM-SHA-256", "SCRAM-SHA-512", "PLAIN", "OAUTHBEARER"]
 ISSUER, AUDIENCE, TOKEN_SECRET = "https://login.example", "tailwater", base64.b64encode(os.urandom(24)).decode()
@@ -307,6 +308,24 @@ def test_unusual_tls_records(report, address, secure):
         client.stdin.write(b"R\n")
         output = client.stdout.read().decode()
     report("TLS renegotiation is rejected", "no renegotiation" in output, output[-300:])
+
+
+def test_admin_api_accepts_an_oauth_token(broker, address, secure):
+    settings = ["-X", "sasl.mechanism=OAUTHBEARER", "-X", f"sasl.oauthbearer.token=file:{broker.work}/token"]
+    broker.cli.run(
+        "top",
+        "--once",
+        "-b",
+        address,
+        "-X",
+        "security.protocol=SASL_SSL",
+        "-X",
+        f"ssl.ca.location={secure}/ca.pem",
+        *settings,
+    )
+
+    forged = {"Authorization": f"Bearer {(broker.work / 'token').read_text()[:-8]}AAAAAAAA"}
+    assert request("GET", f"https://{broker.node.admin}/metrics", headers=forged, ca=broker.ca).status == 401
 
 
 def test_multiple_listeners(report, secure, work, started):

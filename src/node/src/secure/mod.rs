@@ -1,5 +1,5 @@
 //! `serve --secure`: generates a CA, a broker certificate, an admin user and client configuration
-//! files in the data directory.
+//! files in the data directory, and protects every listener with them.
 //!
 //! [`prepare`] runs at every startup. It writes the files that are missing, and then sets the
 //! ordinary TLS, SASL and authorizer keys as if the user had set them. In a cluster the first voter
@@ -8,27 +8,31 @@
 //! Passwords are never printed, only the paths of the files that contain them. Only their owner can
 //! read those files.
 
+mod client_files;
+mod listeners;
 pub(crate) mod services;
 
-use std::fmt::Write as _;
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::{anyhow, bail};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
-use serde_json::json;
 use tailwater_admin::AdminAuth;
-use tailwater_security::Acl;
-use tailwater_server::{FirstUser, ServerConfig};
+use tailwater_security::tls::Secret;
+use tailwater_security::{Acl, Token};
+use tailwater_server::{ClusterConfig, FirstUser, ServerConfig};
 use tailwater_settings::secrets::exclude_memory_from_core_dump;
-use tailwater_settings::{Settings, Source, advertised, jaas, properties};
+use tailwater_settings::{Settings, Source, advertised};
 use tailwater_storage::SECURE_DIR_NAME;
 
+use self::client_files::ClientFiles;
 use crate::{boot, encryption, machine};
 
 /// The admin user's name.
@@ -43,14 +47,25 @@ const SECRET_MODE: u32 = 0o600;
 /// The permissions of a file that everyone may read.
 const PUBLIC_MODE: u32 = 0o644;
 
-/// The location of the generated files, and the broker address used in them.
+/// The file with the admin API's token, which is the same on all nodes.
+const ADMIN_TOKEN: &str = "admin.token";
+
+/// The files with the node's certificate and its private key.
+const SERVER_CERTIFICATE: &str = "server.pem";
+const SERVER_KEY: &str = "server-key.pem";
+
+/// What the broker needs from `--secure` besides its settings.
 pub(crate) struct Secure {
-    dir: PathBuf,
-    /// The advertised HOST:PORT.
-    address: String,
+    /// The client configuration files, which a cluster node keeps up to date.
+    pub(crate) client_files: Arc<ClientFiles>,
     /// The SASL user and the ACLs to create for the services beside the broker, such as the schema
     /// registry. `None` if no enabled service needs them.
     pub(crate) services_user: Option<(FirstUser, Vec<Acl>)>,
+}
+
+/// The directory with the generated certificates and secrets.
+struct SecureDir {
+    dir: PathBuf,
 }
 
 /// Generates any missing files and updates `settings` to use them.
@@ -83,24 +98,35 @@ pub(crate) fn prepare(settings: &mut Settings) -> anyhow::Result<Secure> {
     let advertise = without_protocol(advertise.as_deref().unwrap_or(listen));
     let host = client_host(advertise);
     let port = client_port(advertise, listen);
-    let dir = directory(settings)?;
-    let mut secure = Secure {
-        dir,
-        services_user: None,
-        address: if host.contains(':') {
-            format!("[{host}]:{port}")
-        } else {
-            format!("{host}:{port}")
-        },
+    let address = host_and_port(&host, &port);
+    let secure = SecureDir {
+        dir: directory(settings)?,
     };
+    let in_dir = |reason: anyhow::Error| anyhow!("{}: {reason}", secure.dir.display());
 
-    // Generate the files.
-    let cluster_host = secure.use_cluster_files(settings)?;
-    secure
-        .write_files(&host, cluster_host.as_deref())
-        .map_err(|reason| anyhow!("{}: {reason}", secure.dir.display()))?;
-    secure.services_user = services::prepare(&secure.dir, settings)
-        .map_err(|reason| anyhow!("{}: {reason}", secure.dir.display()))?;
+    // Generate the certificates and the secrets.
+    let cluster = secure.use_cluster_files(settings)?;
+    let mut other_names = listeners::host_names(settings);
+    other_names.extend(cluster.iter().map(|cluster| cluster.advertise.host.clone()));
+    let password = secure
+        .write_files(&host, other_names, cluster.is_some())
+        .map_err(in_dir)?;
+    let services_user =
+        services::prepare(&secure, settings).map_err(|error| in_dir(error.into()))?;
+
+    // Write the client configuration files.
+    let client_files = ClientFiles {
+        dir: secure.dir.clone(),
+        address,
+        password,
+        service_urls: listeners::service_urls(settings, &host)?,
+    };
+    let voters = cluster.map_or_else(Vec::new, |cluster| {
+        likely_voter_addresses(&cluster, &host, &port)
+    });
+    client_files
+        .write(&voters)
+        .map_err(|error| in_dir(error.into()))?;
 
     // Point the settings at the files, and add the admin user to the configured super users.
     let file = |name: &str| secure.dir.join(name).display().to_string();
@@ -111,22 +137,49 @@ pub(crate) fn prepare(settings: &mut Settings) -> anyhow::Result<Secure> {
     let authorizer = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
     for (name, value) in [
         ("listen", format!("SASL_SSL://{listen}")),
-        ("tls-cert", file("server.pem")),
-        ("tls-key", file("server-key.pem")),
+        ("tls-cert", file(SERVER_CERTIFICATE)),
+        ("tls-key", file(SERVER_KEY)),
         ("first-user", format!("{ADMIN}={}", file("admin.password"))),
         ("super.users", format!("{others}User:{ADMIN}")),
         ("authorizer.class.name", authorizer.to_owned()),
     ] {
         settings.put(name, value, Source::Flag("--secure".to_owned()));
     }
-    if settings.value("services-ca").is_none() {
-        settings.put(
-            "services-ca",
-            file("ca.pem"),
-            Source::Flag("--secure".to_owned()),
-        );
+    listeners::secure_all(&secure.dir, settings)?;
+
+    Ok(Secure {
+        client_files: Arc::new(client_files),
+        services_user,
+    })
+}
+
+/// Sets a key on behalf of `--secure`, unless the user has set it.
+fn put_unless_set(settings: &mut Settings, key: &str, value: String) {
+    if !settings.is_set(key) {
+        settings.put(key, value, Source::Flag("--secure".to_owned()));
     }
-    Ok(secure)
+}
+
+/// Guesses the voters' addresses for clients, for the time until the node has joined them. If this
+/// node advertises the `host` that it has in the cluster, the others probably do too, with the same
+/// `port`.
+fn likely_voter_addresses(cluster: &ClusterConfig, host: &str, port: &str) -> Vec<String> {
+    if cluster.advertise.host != host {
+        return Vec::new();
+    }
+    let voters = cluster.voters.iter();
+    voters
+        .map(|voter| host_and_port(&voter.address.host, port))
+        .collect()
+}
+
+/// Formats `HOST:PORT`, with brackets around an IPv6 address.
+fn host_and_port(host: &str, port: &str) -> String {
+    if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    }
 }
 
 /// Returns the absolute path of the directory for the generated files.
@@ -150,7 +203,7 @@ pub(crate) fn directory(settings: &Settings) -> anyhow::Result<PathBuf> {
 
 /// Returns the private key files that `--secure` has generated in `dir`.
 pub(crate) fn key_files(dir: &Path) -> impl Iterator<Item = PathBuf> {
-    let files = ["ca-key.pem", "server-key.pem"].map(|name| dir.join(name));
+    let files = ["ca-key.pem", SERVER_KEY].map(|name| dir.join(name));
     files.into_iter().filter(|file| file.exists())
 }
 
@@ -229,13 +282,13 @@ fn ca_params() -> Result<CertificateParams, rcgen::Error> {
     Ok(params)
 }
 
-impl Secure {
-    /// Points the settings of a cluster node at the files that all nodes share. Returns the host at
-    /// which other nodes reach this one, or `None` for a standalone broker.
+impl SecureDir {
+    /// Points the settings of a cluster node at the files that all nodes share. Returns the node's
+    /// cluster configuration, or `None` for a standalone broker.
     ///
     /// # Errors
     /// The node would generate a CA that the other nodes do not trust.
-    fn use_cluster_files(&self, settings: &mut Settings) -> anyhow::Result<Option<String>> {
+    fn use_cluster_files(&self, settings: &mut Settings) -> anyhow::Result<Option<ClusterConfig>> {
         let Some(cluster) = boot::cluster_config(settings)? else {
             return Ok(None);
         };
@@ -259,12 +312,9 @@ impl Secure {
             ("cluster-secret-file", CLUSTER_SECRET),
             ("cluster-ca", "ca.pem"),
         ] {
-            if settings.value(key).is_none() {
-                let file = self.dir.join(name).display().to_string();
-                settings.put(key, file, Source::Flag("--secure".to_owned()));
-            }
+            put_unless_set(settings, key, self.dir.join(name).display().to_string());
         }
-        Ok(Some(cluster.advertise.host))
+        Ok(Some(cluster))
     }
 
     /// Returns the secret in a file, which is generated if it does not exist.
@@ -278,24 +328,41 @@ impl Secure {
         Ok(secret)
     }
 
-    /// Writes the certificates, the secrets and the client configuration files.
-    fn write_files(&self, host: &str, cluster_host: Option<&str>) -> anyhow::Result<()> {
+    /// Returns a secret for `purpose` that is the same on all nodes. It is derived from the CA's
+    /// key, which the nodes share.
+    fn derived_secret(&self, purpose: &str) -> io::Result<String> {
+        let key = fs::read_to_string(self.dir.join("ca-key.pem"))?;
+        Ok(tailwater_security::base64(
+            &Token::hmac(purpose, key.trim())[..24],
+        ))
+    }
+
+    /// Writes the certificates and the secrets, and returns the admin user's password. The node's
+    /// certificate is for `host` and `other_names`.
+    fn write_files(
+        &self,
+        host: &str,
+        other_names: BTreeSet<String>,
+        is_cluster: bool,
+    ) -> anyhow::Result<Secret> {
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(&self.dir)?;
 
         let ca_key = self.load_or_generate_ca()?;
-        self.generate_server_certificate(ca_key, host, cluster_host)?;
-        if cluster_host.is_some() {
+        self.generate_server_certificate(ca_key, host, other_names)?;
+        if is_cluster {
             self.secret(CLUSTER_SECRET)?;
         }
 
-        let password = self.secret("admin.password")?;
-        for (name, text) in self.client_settings(&password) {
-            write(&self.dir.join(name), &text, SECRET_MODE)?;
-        }
-        Ok(())
+        let token = self.derived_secret(ADMIN_TOKEN)?;
+        write(
+            &self.dir.join(ADMIN_TOKEN),
+            &format!("{token}\n"),
+            SECRET_MODE,
+        )?;
+        Ok(Secret(self.secret("admin.password")?))
     }
 
     /// Returns the CA's key. The first startup generates the key and the CA's certificate.
@@ -319,15 +386,13 @@ impl Secure {
         &self,
         ca_key: KeyPair,
         host: &str,
-        cluster_host: Option<&str>,
+        other_names: BTreeSet<String>,
     ) -> anyhow::Result<()> {
-        let mut names = vec![host.to_owned(), machine::host_name()];
-        names.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
-        names.extend(cluster_host.map(str::to_owned));
-        names.sort();
-        names.dedup();
+        let mut names = other_names;
+        names.extend([host, "localhost", "127.0.0.1", "::1"].map(str::to_owned));
+        names.insert(machine::host_name());
 
-        let mut params = CertificateParams::new(names)?;
+        let mut params = CertificateParams::new(Vec::from_iter(names))?;
         params.distinguished_name.push(DnType::CommonName, host);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         params.use_authority_key_identifier_extension = true;
@@ -336,72 +401,16 @@ impl Secure {
         let issuer = Issuer::new(ca_params()?, ca_key);
         let certificate = params.signed_by(&key, &issuer)?;
         write(
-            &self.dir.join("server-key.pem"),
+            &self.dir.join(SERVER_KEY),
             &key.serialize_pem(),
             SECRET_MODE,
         )?;
         write(
-            &self.dir.join("server.pem"),
+            &self.dir.join(SERVER_CERTIFICATE),
             &certificate.pem(),
             PUBLIC_MODE,
         )?;
         Ok(())
-    }
-
-    /// Returns the names and contents of the client configuration files.
-    fn client_settings(&self, password: &str) -> [(&'static str, String); 3] {
-        let address = &self.address;
-        let ca = self.dir.join("ca.pem").display().to_string();
-
-        let java_ca = properties::escape(&ca);
-        let java_password = properties::escape(&jaas::quote(password));
-        let java_properties = format!(
-            "bootstrap.servers={address}\n\
-             security.protocol=SASL_SSL\n\
-             ssl.truststore.type=PEM\n\
-             ssl.truststore.location={java_ca}\n\
-             sasl.mechanism=SCRAM-SHA-512\n\
-             sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required \
-             username=\"{ADMIN}\" password={java_password};\n"
-        );
-
-        // kcat and the Python client both take librdkafka's keys.
-        let pairs = [
-            ("bootstrap.servers", address.as_str()),
-            ("security.protocol", "SASL_SSL"),
-            ("ssl.ca.location", &ca),
-            ("sasl.mechanism", "SCRAM-SHA-512"),
-            ("sasl.username", ADMIN),
-            ("sasl.password", password),
-        ];
-        let mut kcat_config = String::new();
-        for (key, value) in pairs {
-            let _ = writeln!(kcat_config, "{key}={value}");
-        }
-        let python_config = pairs.map(|(key, value)| (key.to_owned(), json!(value)));
-        let python_config = serde_json::Value::Object(python_config.into_iter().collect());
-
-        [
-            ("client.properties", java_properties),
-            ("kcat.conf", kcat_config),
-            ("client.json", format!("{python_config:#}\n")),
-        ]
-    }
-
-    /// Returns the "what to do next" text that is printed after startup: example commands that
-    /// connect with the generated files.
-    pub(crate) fn next_steps(&self) -> String {
-        let dir = self.dir.display();
-        let address = &self.address;
-        format!(
-            "\nKafka clients now need TLS and SASL. The admin password is in {dir}/admin.password;\n\
-             client configuration files, readable only by their owner, are in the same directory:\n  \
-             tailwater info -F {dir}/client.properties\n  \
-             tailwater users add alice -F {dir}/client.properties\n  \
-             kcat -F {dir}/kcat.conf -L\n  \
-             kafka-topics.sh --bootstrap-server {address} --command-config {dir}/client.properties --list\n  \
-             python3 -c 'import json, confluent_kafka as k; print(k.Consumer({{**json.load(open(\"{dir}/client.json\")), \"group.id\": \"g\"}}).list_topics().topics)'\n"
-        )
     }
 }
 
@@ -416,25 +425,32 @@ mod tests {
     #[test]
     fn restart_keeps_ca_and_password() {
         let dir = tempfile::tempdir().unwrap();
-        let secure = Secure {
+        let secure = SecureDir {
             dir: dir.path().join("secure"),
-            address: "broker.example:9092".to_owned(),
-            services_user: None,
+        };
+        let start = |host: &str| {
+            let client_files = ClientFiles {
+                dir: secure.dir.clone(),
+                address: "broker.example:9092".to_owned(),
+                password: secure.write_files(host, BTreeSet::new(), false).unwrap(),
+                service_urls: Vec::new(),
+            };
+            client_files.write(&[]).unwrap();
+            client_files
         };
         let read = |name: &str| fs::read_to_string(secure.dir.join(name)).unwrap();
-        secure.write_files("broker.example", None).unwrap();
-        let first = ["ca.pem", "admin.password", "client.properties"].map(read);
-        secure.write_files("other.example", None).unwrap();
-        assert_eq!(
-            ["ca.pem", "admin.password", "client.properties"].map(read),
-            first
-        );
+        let kept = ["ca.pem", "admin.password", "client.properties", ADMIN_TOKEN];
+        start("broker.example");
+        let first = kept.map(read);
+        let client_files = start("other.example");
+        assert_eq!(kept.map(read), first);
         for name in [
             "ca-key.pem",
             "server-key.pem",
             "admin.password",
             "client.properties",
             "kcat.conf",
+            ADMIN_TOKEN,
         ] {
             let mode = fs::metadata(secure.dir.join(name))
                 .unwrap()
@@ -442,7 +458,7 @@ mod tests {
                 .mode();
             assert_eq!(mode & 0o077, 0, "{name}");
         }
-        assert!(!secure.next_steps().contains(first[1].trim()));
+        assert!(!client_files.next_steps().contains(first[1].trim()));
         let file = |name: &str| Keystore::file(secure.dir.join(name));
         let tls = ServerTls {
             chain: file("server.pem"),

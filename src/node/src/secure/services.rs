@@ -5,18 +5,18 @@
 //! runs its users' background *jobs*. With `--secure`, [`prepare`] generates the user. With
 //! `--services-user`, the operator names it. In both cases [`acls`] lists its permissions.
 
-use std::path::Path;
-use std::{fs, io};
+use std::io;
 
 use tailwater_security::tls::Secret;
-use tailwater_security::{
-    Acl, CLUSTER_NAME, NamePattern, Operation, Permission, ResourceType, Token, base64,
-};
+use tailwater_security::{Acl, CLUSTER_NAME, NamePattern, Operation, Permission, ResourceType};
 use tailwater_server::FirstUser;
-use tailwater_settings::{Settings, Source};
+use tailwater_settings::Settings;
+
+use super::{SecureDir, put_unless_set};
 
 const USER: &str = "tailwater-services";
 const TOKEN_SECRET: &str = "delegation.token.secret.key";
+const EDGE_CLIENT_CONFIG: &str = "edge-client-config";
 const TOPIC_OPERATIONS: &[Operation] = &[
     Operation::Create,
     Operation::Read,
@@ -95,20 +95,20 @@ const GRANTS: [Grant<'static>; 8] = [
 ///
 /// Returns the user in that file and its ACLs, which the broker must create, or `None` if no
 /// service needs the file.
-///
-/// The secrets must be the same on all nodes of a cluster. They are therefore derived from the CA's
-/// key, which the nodes already share.
 pub(super) fn prepare(
-    dir: &Path,
+    secure: &SecureDir,
     settings: &mut Settings,
 ) -> io::Result<Option<(FirstUser, Vec<Acl>)>> {
-    let key = fs::read_to_string(dir.join("ca-key.pem"))?;
-    let derive = |purpose| base64(&Token::hmac(purpose, key.trim())[..24]);
-    let source = || Source::Flag("--secure".to_owned());
-
     // Every node needs the token secret, including a node that runs no service.
-    if settings.value(TOKEN_SECRET).is_none() {
-        settings.put(TOKEN_SECRET, derive(TOKEN_SECRET), source());
+    put_unless_set(settings, TOKEN_SECRET, secure.derived_secret(TOKEN_SECRET)?);
+
+    // The edge service applies whatever its fleet's file declares, so no fixed ACLs would do.
+    if enabled(settings).any(|name| name == "edge") && !settings.is_set(EDGE_CLIENT_CONFIG) {
+        let file = secure.dir.join("client.properties").display().to_string();
+        put_unless_set(settings, EDGE_CLIENT_CONFIG, file);
+        let reason = "the fleet's administrators act as this site's admin user; to limit them, \
+                      name the properties file of another user";
+        settings.warn(EDGE_CLIENT_CONFIG, reason);
     }
 
     // Only the services without their own client configuration get the generated user.
@@ -119,14 +119,14 @@ pub(super) fn prepare(
         return Ok(None);
     }
 
-    let file = dir.join("services.properties");
-    let password = derive(USER);
+    let file = secure.dir.join("services.properties");
+    let password = secure.derived_secret(USER)?;
     let properties = format!(
         "security.protocol=SASL_SSL\nsasl.mechanism=SCRAM-SHA-512\nsasl.username={USER}\nsasl.password={password}\n"
     );
     super::write(&file, &properties, super::SECRET_MODE)?;
     for service in &services {
-        settings.put(&config_key(service), file.display().to_string(), source());
+        put_unless_set(settings, &config_key(service), file.display().to_string());
     }
 
     let user = FirstUser {
@@ -136,12 +136,20 @@ pub(super) fn prepare(
     Ok(Some((user, acls(USER, &services, settings))))
 }
 
+/// Returns the names of the enabled services.
+pub(super) fn enabled(settings: &Settings) -> impl Iterator<Item = &str> {
+    let names = settings.value("services").map(|(names, _)| names);
+    names
+        .into_iter()
+        .flat_map(|names| names.split(','))
+        .map(str::trim)
+}
+
 /// Returns the enabled services that need a Kafka user.
 pub(crate) fn with_own_user(settings: &Settings) -> Vec<&'static str> {
-    let enabled = settings.value("services").map_or("", |(names, _)| names);
     let mut services = Vec::from(GRANTS.map(|grant| grant.service));
     services.dedup();
-    services.retain(|service| enabled.split(',').any(|name| name.trim() == *service));
+    services.retain(|service| enabled(settings).any(|name| name == *service));
     services
 }
 

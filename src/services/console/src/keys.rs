@@ -24,7 +24,8 @@ pub(crate) const KEYS: &[Key] = &[
         shape: "FILE",
         default: None,
         doc: "PEM file with the certificate chain for serving the console over HTTPS. Required on \
-              an address other than loopback if users sign in with SASL.",
+              an address other than loopback if users sign in with SASL. With --secure, the \
+              default is the generated certificate, unless console-allow-insecure is set.",
     },
     Key {
         name: "console-tls-key",
