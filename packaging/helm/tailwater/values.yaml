@@ -123,6 +123,8 @@ monitoring:
   serviceMonitor:
     enabled: false
     interval: 15s
+    # With SASL and services: a Secret with the keys username and password, of a user who may describe the cluster.
+    userSecretName: ""
     labels: {}
   prometheusRule:
     enabled: false

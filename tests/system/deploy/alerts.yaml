@@ -260,6 +260,52 @@ tests:
           - {labels: '{alertname="TailwaterLinkStalled"}', value: 1}
           - {labels: '{alertname="TailwaterLinkLagHigh"}', value: 1}
 
+  - name: the source of a link has deleted records before they were mirrored
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tailwater", instance="a"}', values: 1x120}
+      - {series: 'tailwater_link_warnings{job="tailwater", instance="a", link="l"}', values: 0 1x30}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="TailwaterLinkIncomplete"}', value: 1}
+
+  - name: a service is down alone, and another one with its broker
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tailwater", instance="a"}', values: 1x120}
+      - {series: 'up{job="tailwater", instance="a", tailwater_service="registry"}', values: 0x30}
+      - {series: 'up{job="tailwater", instance="b"}', values: 1x5 0x30}
+      - {series: 'up{job="tailwater", instance="b", tailwater_service="registry"}', values: 1x5 0x30}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="TailwaterServiceDown"}', value: 1}
+          - {labels: '{alertname="TailwaterBrokerDown"}', value: 1}
+
+  - name: a job retries briefly, and later fails and moves to another instance
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tailwater", instance="a"}', values: 1x120}
+      - {series: 'tailwater_analytics_job_failing{job="tailwater", instance="a", kind="sink", name="s"}', values: 1 1 1 0 0 1 1 1 stale}
+      - {series: 'tailwater_analytics_job_failing{job="tailwater", instance="b", kind="sink", name="s"}', values: _x8 1x30}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 9m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="TailwaterJobFailing"}', value: 1}
+
   - name: the bucket is down
     interval: 1m
     input_series:

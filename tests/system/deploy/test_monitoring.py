@@ -4,22 +4,21 @@ import contextlib
 import json
 import re
 import subprocess
-import urllib.parse
 
 import pytest
 import yaml
 
+from system.deploy import prometheus
 from system.deploy.chart import ALERTS, DASHBOARD, rules_of
 from system.deploy.clients import Clients, Producer
 from system.deploy.release import DOMAIN, PATIENT, http_get, install
 from system.harness.cli import BINARY
 from system.harness.foreground import Foreground
-from system.harness.tools import run, tool
+from system.harness.tools import run
 from system.harness.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
-ADDRESS = "127.0.0.1:9090"
 TIERED_BROKER = "127.0.0.1:9192"
 VARIABLES = {"$job": "tailwater", "$instance": ".*", "$topic": ".*", "$group": ".*", "$__rate_interval": "1m"}
 
@@ -52,11 +51,6 @@ def start_tiered_broker(work):
 
 
 def start_prometheus(work, release):
-    rules = yaml.safe_load(ALERTS.read_text())
-    # The unit tests cover the delays.
-    for rule in rules_of(rules):
-        rule.pop("for", None)
-    (work / "rules.yaml").write_text(yaml.safe_dump(rules))
     job = {
         "job_name": "tailwater",
         "authorization": {"credentials": release.secrets["tailwater"]["admin-token"].decode()},
@@ -65,30 +59,14 @@ def start_prometheus(work, release):
             for pod in release.pods
         ],
     }
-    jobs = [job, start_tiered_broker(work)]
-    config = {
-        "global": {"scrape_interval": "2s", "evaluation_interval": "2s"},
-        "rule_files": ["rules.yaml"],
-        "scrape_configs": jobs,
-    }
-    (work / "prometheus.yaml").write_text(yaml.safe_dump(config))
-    command = [
-        tool("prometheus"),
-        "--config.file=prometheus.yaml",
-        "--storage.tsdb.path=tsdb",
-        f"--web.listen-address={ADDRESS}",
-    ]
-    subprocess.Popen(command, cwd=work, stderr=(work / "prometheus.log").open("w"))
-    wait_until("Prometheus is ready", lambda: http_get(f"http://{ADDRESS}/-/ready")[0] == 200)
+    prometheus.start(work, [job, start_tiered_broker(work)], yaml.safe_load(ALERTS.read_text()))
 
 
 def query(expression):
-    """Returns the labels of the series that have a number as their value."""
+    """Runs a query that may have the dashboard's variables."""
     for name, value in VARIABLES.items():
         expression = expression.replace(name, value)
-    status, body = http_get(f"http://{ADDRESS}/api/v1/query?{urllib.parse.urlencode({'query': expression})}")
-    assert status == 200, f"{expression}: {body}"
-    return [each["metric"] for each in json.loads(body)["data"]["result"] if each["value"][1] != "NaN"]
+    return prometheus.query(expression)
 
 
 def required_data():
@@ -102,7 +80,9 @@ def required_data():
             selector, label = re.fullmatch(r"label_values\((.*), (\w+)\)", variable["query"]).groups()
             queries.append((selector, [label]))
     # A rule returns nothing while all is well, and `or` can hide an empty operand, so each selector is queried too.
-    expressions = [each["expr"] for each in targets + rules_of(yaml.safe_load(ALERTS.read_text()))]
+    # test_kubelet.py scrapes the services.
+    groups = [group for group in yaml.safe_load(ALERTS.read_text())["groups"] if group["name"] != "tailwater-services"]
+    expressions = [each["expr"] for each in targets + rules_of({"groups": groups})]
     return queries + [(selector, []) for each in expressions for selector in re.findall(r"\w+{[^}]*}", each)]
 
 
@@ -171,8 +151,9 @@ def test_prometheus(work):
     wait_for_alerts()
 
     # Leave half of the reserve.
-    filler = first.container.disk / "filler"
-    free = int(run("df", "--output=avail", "-B1", first.container.disk).split()[1])
+    disk = first.container.root / "data"
+    filler = disk / "filler"
+    free = int(run("df", "--output=avail", "-B1", disk).split()[1])
     run("fallocate", "--length", free - (16 << 20), filler)
     wait_for_alerts("DiskFull", "DiskSpaceLow", "UnderReplicatedPartitions", instance=first.name)
     filler.unlink()

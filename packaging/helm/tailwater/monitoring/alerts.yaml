@@ -1,17 +1,18 @@
 # Prometheus alert rules for Tailwater. They select the scrape jobs whose name contains "tailwater", and treat each job
 # as one cluster. The Helm chart replaces that selector with its own job. tests/system/deploy/alerts.yaml tests every rule.
+# The target of a service, such as the registry, has the job and instance of its broker, and the label tailwater_service.
 groups:
   - name: tailwater-availability
     rules:
       - alert: TailwaterBrokerDown
-        expr: up{job=~".*tailwater.*"} == 0
+        expr: up{job=~".*tailwater.*", tailwater_service=""} == 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: Prometheus cannot scrape broker {{ $labels.instance }}.
           description: Check that the process is running, and that Prometheus has its admin token.
       - alert: TailwaterMetricsAbsent
-        expr: absent(up{job=~".*tailwater.*"})
+        expr: absent(up{job=~".*tailwater.*", tailwater_service=""})
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -250,6 +251,31 @@ groups:
         annotations:
           summary: Link {{ $labels.link }} is {{ $value | humanizeDuration }} behind its source.
           description: "`tailwater links status` shows the topics. Check the link's rate limit, the network and the source's quotas."
+      - alert: TailwaterLinkIncomplete
+        expr: max by (job, link) (tailwater_link_warnings{job=~".*tailwater.*"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} mirrors of link {{ $labels.link }} may differ from their source."
+          description: They may lack records, deletions or configurations. `tailwater links status` has the warnings.
+  - name: tailwater-services
+    rules:
+      - alert: TailwaterServiceDown
+        expr: |-
+          up{job=~".*tailwater.*", tailwater_service!=""} == 0
+          unless on (job, instance) up{job=~".*tailwater.*", tailwater_service=""} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Prometheus cannot scrape the {{ $labels.tailwater_service }} service of broker {{ $labels.instance }}.
+          description: Look for the service in the broker's log, and check the user with which Prometheus signs in.
+      - alert: TailwaterJobFailing
+        expr: max by (job, kind, name) (tailwater_analytics_job_failing{job=~".*tailwater.*"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The {{ $labels.kind }} {{ $labels.name }} has failed, or keeps retrying.
+          description: Its `status` command shows the reason. Retention can delete the records that it has not read yet.
   - name: tailwater-resources
     rules:
       - alert: TailwaterShardSaturated

@@ -48,12 +48,66 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
 {{- end }}
 
-{{/* The flags with which a command in a pod connects as the administrator, separated by spaces. */}}
+{{/* The flags with which a command in a hook connects as the administrator, separated by spaces. */}}
 {{- define "tailwater.clientFlags" -}}
 -b {{ include "tailwater.bootstrapHost" . }}:9092
 {{- if or .Values.sasl.enabled .Values.tls.secretName }} -X security.protocol={{ include "tailwater.protocol" . }}{{ end }}
 {{- if .Values.tls.secretName }} -X ssl.truststore.location=/etc/tailwater/tls/ca.crt{{ end }}
 {{- if .Values.sasl.enabled }} -X sasl.username=admin -X sasl.password=file:/etc/tailwater/secrets/admin-password{{ end }}
+{{- end }}
+
+{{/*
+The properties with which a command in a broker's pod connects as the administrator. They name the first pods and not
+the bootstrap Service, which leads nowhere while no pod is ready.
+*/}}
+{{- define "tailwater.clientProperties" -}}
+{{- $servers := list -}}
+{{- range $id := until (int (min .Values.replicas 3)) -}}
+{{- $servers = printf "%s-%d.%s:9092" (include "tailwater.name" $) $id (include "tailwater.domain" $) | append $servers -}}
+{{- end -}}
+bootstrap.servers={{ join "," $servers }}
+security.protocol={{ include "tailwater.protocol" . }}
+{{- if .Values.tls.secretName }}
+ssl.truststore.location=/etc/tailwater/tls/ca.crt
+{{- end }}
+{{- if .Values.sasl.enabled }}
+sasl.username=admin
+sasl.password=file:/etc/tailwater/secrets/admin-password
+{{- end }}
+{{- $keys := dict "registry" "schema.registry.url" "analytics" "analytics.url" }}
+{{- range $service, $port := pick (include "tailwater.servicePorts" . | fromYaml) "registry" "analytics" }}
+{{- /* Commands send a password without TLS only to loopback. */}}
+{{- $host := $.Values.tls.secretName | empty | ternary "localhost" (include "tailwater.bootstrapHost" $) }}
+{{ get $keys $service }}={{ include "tailwater.serviceScheme" $ }}://{{ $host }}:{{ $port }}
+{{- end }}
+{{- end }}
+
+{{/* The value of a Kubernetes quantity such as 500m or 2Gi, as a number. */}}
+{{- define "tailwater.quantity" -}}
+{{- $factors := dict "" 1 "m" 0.001 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 -}}
+{{- $suffix := toString . | regexFind "[a-zA-Z]*$" -}}
+{{ toString . | trimSuffix $suffix | mulf (get $factors $suffix) }}
+{{- end }}
+
+{{/* Why the kubelet's static CPU manager policy would give the pods no exclusive CPUs. Empty if it would. */}}
+{{- define "tailwater.sharedCpusReason" -}}
+{{- $limits := .Values.resources.limits | default dict -}}
+{{- $requests := .Values.resources.requests | default dict -}}
+{{- $reasons := list -}}
+{{- range $resource := list "cpu" "memory" -}}
+{{- $limit := get $limits $resource -}}
+{{- /* Kubernetes uses the limit as the default of the request. */ -}}
+{{- $request := get $requests $resource | default $limit -}}
+{{- $amount := include "tailwater.quantity" $limit | float64 -}}
+{{- if not $limit -}}
+{{- $reasons = printf "there is no %s limit" $resource | append $reasons -}}
+{{- else if ne (include "tailwater.quantity" $request | float64) $amount -}}
+{{- $reasons = printf "the %s request (%v) differs from the limit (%v)" $resource $request $limit | append $reasons -}}
+{{- else if and (eq $resource "cpu") (ne $amount (floor $amount)) -}}
+{{- $reasons = printf "the cpu limit (%v) is not a whole number" $limit | append $reasons -}}
+{{- end -}}
+{{- end -}}
+{{ join ", and " $reasons }}
 {{- end }}
 
 {{/* The Secrets that a broker mounts, by their directory in /etc/tailwater, as YAML. */}}
@@ -100,7 +154,7 @@ config.providers.chart.class: org.apache.kafka.common.config.provider.DirectoryC
 {{- include "tailwater.serviceSettings" . }}
 {{- end }}
 
-{{/* The data of the ConfigMap: the configuration file, the services' files, and each pod's external address. */}}
+{{/* The data of the ConfigMap: the configuration file, the client properties, the services' files, and each pod's external address. */}}
 {{- define "tailwater.configData" -}}
 {{- $settings := merge (include "tailwater.settings" . | fromYaml) .Values.config -}}
 {{- if .Values.sasl.enabled -}}
@@ -111,6 +165,8 @@ tailwater.toml: |
   {{- range $key, $value := $settings }}
   {{ toJson $key }} = {{ toJson $value }}
   {{- end }}
+client.properties: |
+  {{- include "tailwater.clientProperties" . | nindent 2 }}
 {{- include "tailwater.serviceFiles" . }}
 {{- if .Values.external.enabled }}
 {{- range $id, $address := .Values.external.addresses }}
@@ -137,6 +193,11 @@ external-{{ $id }}: {{ quote $address }}
 {{- end -}}
 {{- if and .Values.monitoring.prometheusRule.enabled (not .Values.monitoring.serviceMonitor.enabled) -}}
 {{- fail "monitoring.prometheusRule selects the job of the ServiceMonitor: set monitoring.serviceMonitor.enabled" -}}
+{{- end -}}
+{{- with .Values.monitoring.serviceMonitor -}}
+{{- if and .enabled $.Values.sasl.enabled (include "tailwater.scrapedPorts" $ | fromYaml) (not .userSecretName) -}}
+{{- fail "with SASL, Prometheus needs a user to scrape the services: set monitoring.serviceMonitor.userSecretName" -}}
+{{- end -}}
 {{- end -}}
 {{- with .Values.external -}}
 {{- if and .enabled (ne (len .addresses) $replicas) -}}

@@ -9,6 +9,15 @@ analytics-postgres: 5433
 {{- end }}
 {{- end }}
 
+{{/* The port of each enabled service that serves /metrics, by the service's name, as YAML. */}}
+{{- define "tailwater.scrapedPorts" -}}
+{{- $ports := omit (include "tailwater.servicePorts" . | fromYaml) "analytics-postgres" -}}
+{{- if .Values.edge.secretName -}}
+{{- $_ := set $ports "edge" 8085 -}}
+{{- end -}}
+{{ toYaml $ports }}
+{{- end }}
+
 {{/* The services that run in every pod, separated by commas. */}}
 {{- define "tailwater.serviceNames" -}}
 {{ .Values.console.enabled | ternary "console" "" | prepend .Values.services.enabled | compact | join "," }}

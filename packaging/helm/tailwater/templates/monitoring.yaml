@@ -1,3 +1,17 @@
+{{- define "tailwater.scrapeTls" -}}
+scheme: https
+tlsConfig:
+  serverName: {{ include "tailwater.bootstrapHost" . }}
+  ca:
+    secret: {name: {{ .Values.tls.secretName }}, key: ca.crt}
+{{- end }}
+
+{{- define "tailwater.relabelings" -}}
+- {action: replace, targetLabel: job, replacement: {{ include "tailwater.job" . }}}
+# A pod keeps its name when it is replaced, but not its address.
+- {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
+{{- end }}
+
 {{- if .Values.monitoring.serviceMonitor.enabled }}
 ---
 apiVersion: monitoring.coreos.com/v1
@@ -21,16 +35,30 @@ spec:
       authorization:
         credentials: {name: {{ include "tailwater.secretName" . }}, key: admin-token}
       {{- if .Values.tls.admin }}
-      scheme: https
-      tlsConfig:
-        serverName: {{ include "tailwater.bootstrapHost" . }}
-        ca:
-          secret: {name: {{ .Values.tls.secretName }}, key: ca.crt}
+      {{- include "tailwater.scrapeTls" . | nindent 6 }}
       {{- end }}
       relabelings:
-        - {action: replace, targetLabel: job, replacement: {{ include "tailwater.job" . }}}
-        # A pod keeps its name when it is replaced, but not its address.
-        - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
+        {{- include "tailwater.relabelings" . | nindent 8 }}
+    {{- range $service, $_ := include "tailwater.scrapedPorts" . | fromYaml }}
+    - port: {{ $service }}
+      interval: {{ $.Values.monitoring.serviceMonitor.interval }}
+      {{- if $.Values.sasl.enabled }}
+      basicAuth:
+        username: {name: {{ quote $.Values.monitoring.serviceMonitor.userSecretName }}, key: username}
+        password: {name: {{ quote $.Values.monitoring.serviceMonitor.userSecretName }}, key: password}
+      {{- end }}
+      {{- if $.Values.tls.secretName }}
+      {{- include "tailwater.scrapeTls" $ | nindent 6 }}
+      {{- end }}
+      relabelings:
+        {{- include "tailwater.relabelings" $ | nindent 8 }}
+        # The alerts and the dashboard tell a service from its broker by this label.
+        - {action: replace, targetLabel: tailwater_service, replacement: {{ $service }}}
+        {{- if eq $service "edge" }}
+        # The edge service runs only in the first pod.
+        - {action: keep, sourceLabels: [__meta_kubernetes_pod_name], regex: {{ include "tailwater.name" $ }}-0}
+        {{- end }}
+    {{- end }}
 {{- end }}
 {{- if .Values.monitoring.prometheusRule.enabled }}
 ---

@@ -40,6 +40,9 @@ spec:
     {{- if include "tailwater.isCluster" . }}
     - {name: cluster, port: 9093, targetPort: cluster}
     {{- end }}
+    {{- range $name, $port := include "tailwater.scrapedPorts" . | fromYaml }}
+    - {name: {{ $name }}, port: {{ $port }}, appProtocol: tcp}
+    {{- end }}
 {{- if .Values.console.service }}
 ---
 apiVersion: v1
