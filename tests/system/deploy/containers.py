@@ -74,9 +74,9 @@ class Container:
 
     def add_disk(self, path):
         """Mounts a volume that outlives restarts. Needs Linux 6.6, for direct I/O on tmpfs."""
-        self.disk = self.root / path.lstrip("/")
-        self.disk.mkdir()
-        run("mount", "-t", "tmpfs", "-o", f"size={DISK_SIZE},uid={USER},gid={USER},mode=755", "tmpfs", self.disk)
+        disk = self.root / path.lstrip("/")
+        disk.mkdir()
+        run("mount", "-t", "tmpfs", "-o", f"size={DISK_SIZE},uid={USER},gid={USER},mode=755", "tmpfs", disk)
 
     def command(self, arguments):
         user = [f"--setuid={USER}", f"--setgid={USER}"] if USER else []

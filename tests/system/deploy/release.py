@@ -61,7 +61,7 @@ class Pod:
         volumes = {each["name"]: each for each in template["spec"]["volumes"]}
         claims = [each["metadata"]["name"] for each in release.stateful_set["volumeClaimTemplates"]]
         for mount in self.spec["volumeMounts"]:
-            if mount["name"] in claims:
+            if mount["name"] in claims or "emptyDir" in volumes[mount["name"]]:
                 self.container.add_disk(mount["mountPath"])
                 continue
             self.container.set_files(mount["mountPath"], *release.files_of(volumes[mount["name"]]))
@@ -132,7 +132,7 @@ class Release:
                 )
 
     def run_command_from_notes(self):
-        """Runs the `kubectl exec` command that Helm prints after the installation, and returns its output."""
+        """Runs the first `kubectl exec` command that Helm prints after the installation, and returns its output."""
         notes = helm("install", "--dry-run=client", "tailwater", values=self.values)
         name, command = re.search(r"kubectl .* exec (\S+) -- (.*)", notes).groups()
         (pod,) = [pod for pod in self.pods if pod.name == name]

@@ -10,7 +10,17 @@ import pytest
 import yaml
 
 from system import ROOT
-from system.deploy.chart import ALERTS, CHART, DASHBOARD, SERVICES, compose_services, helm, render, rules_of
+from system.deploy.chart import (
+    ALERTS,
+    CHART,
+    DASHBOARD,
+    OPERATOR_CHART,
+    SERVICES,
+    compose_services,
+    helm,
+    render,
+    rules_of,
+)
 from system.harness.tools import run, tool
 
 KUBERNETES_VERSION = "1.32"
@@ -40,8 +50,9 @@ EVERY_OPTION = {
     "apply": {"file": {"topics": {"orders": {}}}, "secretName": "passwords", "flags": ["--prune"]},
     "rebalance": {"flags": ["--by-load"]},
     "monitoring": {
-        each: {"enabled": True, "labels": {"release": "prometheus"}}
-        for each in ("serviceMonitor", "prometheusRule", "dashboard")
+        "serviceMonitor": {"enabled": True, "labels": {"release": "prometheus"}, "userSecretName": "prometheus"},
+        "prometheusRule": {"enabled": True, "labels": {"release": "prometheus"}},
+        "dashboard": {"enabled": True, "labels": {"release": "prometheus"}},
     },
     "antiAffinity": "preferred",
     "nodeAffinity": {
@@ -89,6 +100,7 @@ def test_chart_matches_kubernetes_schema():
         ({"monitoring": {"prometheusRule": {"enabled": True}}}, "set monitoring.serviceMonitor.enabled"),
         ({"services": {"enabled": ["stomp"]}}, "must be one of"),
         ({"services": {"enabled": ["http"]}, "sasl": {"enabled": True}}, "unencrypted"),
+        ({**EVERY_OPTION, "monitoring": {"serviceMonitor": {"enabled": True}}}, "needs a user to scrape the services"),
         (NODE_PORTS, "each of the 3 replicas"),
         ({"replicas": 1, "external": {"enabled": True, "addresses": ["a:1"]}}, "set sasl.enabled"),
     ],
@@ -96,6 +108,24 @@ def test_chart_matches_kubernetes_schema():
 def test_chart_rejects_bad_values(values, expected):
     with pytest.raises(RuntimeError, match=re.escape(expected)):
         render(values)
+
+
+@pytest.mark.parametrize(
+    ("requests", "limits", "reason"),
+    [
+        ({"cpu": 2, "memory": "1Gi"}, {"cpu": "2000m", "memory": "1024Mi"}, None),
+        (None, {"cpu": 4, "memory": "8Gi"}, None),
+        ({"cpu": "500m"}, {}, "the cpu request (500m) differs from the limit (1)"),
+        ({"cpu": 1.5}, {"cpu": "1500m"}, "the cpu limit (1500m) is not a whole number"),
+        ({"memory": "2G"}, {}, "the memory request (2G) differs from the limit (2Gi)"),
+        ({}, None, "there is no cpu limit, and there is no memory limit"),
+    ],
+)
+def test_notes_warn_without_exclusive_cpus(requests, limits, reason):
+    values = {"resources": {"requests": requests, "limits": limits}}
+    notes = helm("install", "--dry-run=client", "tailwater", values=values)
+    warnings = re.findall(r"WARNING: The pods cannot have exclusive CPUs, because (.*)\.", notes)
+    assert warnings == ([reason] if reason else [])
 
 
 def test_only_changed_settings_restart_pods():
@@ -148,20 +178,33 @@ def test_options_reach_their_resources(tmp_path):
         for (kind, _), each in resources.items()
         if kind == "Service" and selected <= each["metadata"]["labels"].items()
     ]
-    (endpoint,) = monitor["endpoints"]
-    assert endpoint["port"] in [port["name"] for port in service["spec"]["ports"]]
+    scraped = {endpoint["port"] for endpoint in monitor["endpoints"]}
+    assert scraped == {"admin", "edge", *SERVICES}
+    assert scraped <= {port["name"] for port in service["spec"]["ports"]}
 
     rules = resources["PrometheusRule", "tailwater"]["spec"]
     (tmp_path / "rules.yaml").write_text(yaml.safe_dump(rules))
     run(tool("promtool"), "check", "rules", tmp_path / "rules.yaml")
     # Otherwise two releases would both alert for each cluster.
     selectors = {each for rule in rules_of(rules) for each in re.findall(r'job=~?"[^"]*"', rule["expr"])}
-    assert selectors == {f'job="{endpoint["relabelings"][0]["replacement"]}"'}, selectors
+    assert selectors == {f'job="{endpoint["relabelings"][0]["replacement"]}"' for endpoint in monitor["endpoints"]}, (
+        selectors
+    )
+
+
+def test_operator_chart_matches_kubernetes_schema():
+    helm("lint", "--strict", values={}, chart=OPERATOR_CHART)
+    shared = ("image", "nodeSelector", "tolerations", "priorityClassName", "podAnnotations", "podLabels")
+    every_option = {"watchNamespaces": ["a"], "resyncSeconds": 3600000} | {key: EVERY_OPTION[key] for key in shared}
+    for values in ({}, every_option):
+        for resource in render(values, chart=OPERATOR_CHART).values():
+            kubernetes_validate.validate(resource, KUBERNETES_VERSION, strict=True)
 
 
 def test_versions_match_the_crate():
     version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
-    assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == version
+    for chart in (CHART, OPERATOR_CHART):
+        assert yaml.safe_load((chart / "Chart.yaml").read_text())["appVersion"] == version
     assert {service["image"] for service in compose_services().values()} == {f"tailwater:{version}"}
 
 

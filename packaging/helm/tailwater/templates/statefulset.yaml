@@ -79,7 +79,15 @@ spec:
           image: {{ include "tailwater.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args: [serve, --config, /etc/tailwater/config/tailwater.toml]
+          workingDir: /tmp
           env:
+            # For the commands of `kubectl exec`, which then need no flags.
+            - name: HOME
+              value: /tmp
+            - name: TAILWATER_COMMAND_CONFIG
+              value: /etc/tailwater/config/client.properties
+            - name: TAILWATER_ADMIN_API_TOKEN
+              value: file:/etc/tailwater/secrets/admin-token
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: TAILWATER_NODE_ID
@@ -164,6 +172,7 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /data}
+            - {name: tmp, mountPath: /tmp}
             - {name: config, mountPath: /etc/tailwater/config, readOnly: true}
             {{- range $name, $_ := $secrets }}
             - {name: {{ $name }}, mountPath: /etc/tailwater/{{ $name }}, readOnly: true}
@@ -172,6 +181,9 @@ spec:
             {{- toYaml . | nindent 12 }}
             {{- end }}
       volumes:
+        # A write beyond the limit fails. On a disk, it would evict the broker instead.
+        - name: tmp
+          emptyDir: {medium: Memory, sizeLimit: 64Mi}
         - name: config
           configMap: {name: {{ include "tailwater.name" . }}}
         {{- range $name, $secret := $secrets }}
