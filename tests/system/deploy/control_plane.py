@@ -135,4 +135,5 @@ class ControlPlane:
         return run(tool("helm"), command, "tailwater", *arguments, self.kubeconfig, "--namespace", NAMESPACE)
 
     def upgrade(self, values, *flags):
-        helm("upgrade", "--install", "tailwater", self.kubeconfig, "--timeout=9m", *flags, values=values)
+        """Installs or upgrades the chart, and returns what Helm prints."""
+        return helm("upgrade", "--install", "tailwater", self.kubeconfig, "--timeout=9m", *flags, values=values)

@@ -243,8 +243,12 @@ class Scenario:
         assert self.claim(1)["metadata"]["uid"] != lost_claim
         self.check_replicas({0, 1, 2, 3})
 
-        # The remaining voters have a majority only if the new volume has replaced the lost one among them.
-        self.k8s.delete(f"{CORE}/pods/events-0")
+        # Without the first voter, the metadata can change only if the new volume has taken over the lost one's vote.
+        first_node = self.pods()["events-0"]["spec"]["nodeName"]
+        self.k8s.kubectl("cordon", first_node)
+        self.k8s.kubectl("delete", "pod", "events-0")
+        self.k8s.kubectl("exec", "events-1", "--", "tailwater", "topics", "create", "needs-a-majority")
+        self.k8s.kubectl("uncordon", first_node)
         self.check_replicas({0, 1, 2, 3})
 
     def shrink(self):

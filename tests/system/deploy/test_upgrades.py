@@ -6,15 +6,11 @@ import pytest
 
 from system.deploy.chart import SERVICES
 from system.deploy.clients import Clients, Producer
-from system.deploy.containers import SMALL_DISK
 from system.deploy.control_plane import APPS, CORE, ControlPlane
+from system.deploy.hub import enroll_site
 from system.deploy.kubelet import Kubelet
 from system.deploy.release import DOMAIN, PATIENT, certificate, http_get
 from system.deploy.use_services import use_every_service
-from system.harness import network
-from system.harness.cli import BINARY
-from system.harness.foreground import Foreground
-from system.harness.tools import run
 from system.harness.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -89,32 +85,6 @@ def test_helm_rotation(work):
     kept = api.secret("tailwater")
     assert kept.pop(new) != kept[old] and kept == installed
     assert len(api.get(f"{CORE}/persistentvolumeclaims")["items"]) == 3
-
-
-def enroll_site(work):
-    """Starts an upstream broker. Returns a function that runs commands on it, and the site's credentials."""
-    flags = [
-        "--secure",
-        "--shards=1",
-        "--memory=128MiB",
-        f"--data-dir={work}/hub",
-        f"--listen={network.address(network.BRIDGE)}:9092",
-    ]
-    Foreground(work / "hub.log", ["serve", *flags], environment=SMALL_DISK).shown(r"(client\.properties)")
-
-    def hub(*words, **options):
-        return run(BINARY, *words, "-F", work / "hub/secure/client.properties", **options)
-
-    hub(
-        "fleet",
-        "enroll",
-        "site",
-        "--file",
-        "-",
-        cwd=work,
-        input="{topics: {messages: {}}, edge: {forward: {messages: {}}}}",
-    )
-    return hub, (work / "site.properties").read_bytes()
 
 
 def test_helm_services(work):
