@@ -233,10 +233,10 @@ class Scenario:
     def lose_volume(self):
         """Destroys the node of a voter. Its Node resource stays, so nothing but the operator removes its pod."""
         self.wait_until_ready()
+        self.k8s.add_nodes(1)
         lost_claim = self.claim(1)["metadata"]["uid"]
         self.k8s.destroy_node(self.pods()["events-1"]["spec"]["nodeName"])
         self.load.wait_for_progress()
-        self.k8s.add_nodes(1)
 
         self.cluster.wait_for("Ready", False)
         self.wait_until_ready()
@@ -257,6 +257,8 @@ class Scenario:
         self.wait_until_ready()
         self.check_replicas({0, 1, 2})
         wait_until("the pod is gone", lambda: "events-3" not in self.pods(), TIMEOUT_S, 1)
+        claims = f"{CORE}/persistentvolumeclaims"
+        wait_until("its claim is gone", lambda: len(self.k8s.get(claims)["items"]) == 3, TIMEOUT_S, 1)
 
     def check_records(self):
         self.load.finish()
