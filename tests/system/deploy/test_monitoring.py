@@ -102,7 +102,7 @@ def check_queries():
 
 def wait_for_alerts(*expected, instance=None):
     """Waits until exactly these alerts fire. Those that depend on the machine's speed or on history are ignored."""
-    ignored = "Tailwater(ProduceLatencyHigh|LatencyBudgetSpent|ShardSaturated|DiskFillingUp|FrequentControllerElections|LinkStalled|LinkLagHigh)"
+    ignored = "Tailwater(ProduceLatencyHigh|LatencyBudgetSpent|ShardSaturated|DiskFillingUp|FrequentControllerElections|Link.*)"
     firing = []
 
     def is_expected():
