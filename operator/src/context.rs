@@ -1,8 +1,9 @@
 //! What all controllers share: the client of the API server, the settings and the error type.
 
+use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
-use futures_util::Stream;
+use futures_util::{FutureExt as _, Stream};
 use kube::runtime::events::{Event, EventType, Recorder};
 use kube::runtime::reflector::{self, Store};
 use kube::runtime::{WatchStreamExt as _, controller, predicates, watcher};
@@ -131,10 +132,16 @@ pub fn controller_config() -> controller::Config {
     controller::Config::default().concurrency(CONCURRENCY)
 }
 
-/// Limits the duration of a reconciliation.
-pub async fn with_timeout<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-    let outcome = tokio::time::timeout(RECONCILE_TIMEOUT, work).await;
-    outcome.map_err(|_| Error::Unavailable("the reconciliation has timed out".to_owned()))?
+/// Confines a reconciliation that hangs or panics to its own resource.
+pub async fn isolate<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    let outcome =
+        tokio::time::timeout(RECONCILE_TIMEOUT, AssertUnwindSafe(work).catch_unwind()).await;
+    let failure = match outcome {
+        Ok(Ok(result)) => return result,
+        Ok(Err(_)) => "the operator has a bug: see its log",
+        Err(_) => "the reconciliation has timed out",
+    };
+    Err(Error::Unavailable(failure.to_owned()))
 }
 
 /// Logs a reconciliation that could not even update the status, and schedules another.

@@ -5,7 +5,6 @@
 
 use std::fmt;
 
-use bytesize::ByteSize;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use kube::{Api, ResourceExt as _};
@@ -14,7 +13,6 @@ use tailwater_cli::{advance_moves, set_cordoned};
 use tailwater_client::block_on;
 use tailwater_metadata::planner::Goal;
 
-use super::decide::parse_bytes;
 use super::objects::Changes;
 use super::observed::Observed;
 use super::spec::Cluster;
@@ -38,6 +36,8 @@ pub enum Action {
     Uncordon(i32),
     /// Takes one step in moving all replicas off these brokers.
     Drain(Vec<i32>),
+    /// Deletes the pod of an emptied broker without waiting for its kubelet.
+    ForceStop(i32),
     Unregister(i32),
     DeleteClaim(i32),
     /// Takes one step in spreading the replicas evenly.
@@ -65,6 +65,7 @@ impl fmt::Display for Action {
             Self::Cordon(id) => write!(f, "stop placing replicas on broker {id}"),
             Self::Uncordon(id) => write!(f, "place replicas on broker {id} again"),
             Self::Drain(ids) => write!(f, "move all replicas off {}", brokers(ids)),
+            Self::ForceStop(id) => write!(f, "delete the pod of broker {id} by force"),
             Self::Unregister(id) => write!(f, "unregister broker {id}"),
             Self::DeleteClaim(id) => write!(f, "delete the empty volume of broker {id}"),
             Self::Rebalance => write!(f, "rebalance the replicas"),
@@ -90,9 +91,11 @@ impl Action {
             Self::ReplaceVolume(_) => "ReplacingVolume",
             Self::GrowVolume(_) => "GrowingVolumes",
             Self::AddVoter(_) | Self::RemoveVoter(_) => "ChangingVoters",
-            Self::Cordon(_) | Self::Drain(_) | Self::Unregister(_) | Self::DeleteClaim(_) => {
-                "Decommissioning"
-            }
+            Self::Cordon(_)
+            | Self::Drain(_)
+            | Self::ForceStop(_)
+            | Self::Unregister(_)
+            | Self::DeleteClaim(_) => "Decommissioning",
             Self::Uncordon(_) | Self::Rebalance => "Rebalancing",
             Self::RaiseFeatureLevel(_) => "RaisingFeatureLevel",
         }
@@ -138,6 +141,7 @@ impl Action {
             Self::GrowVolume(id) => {
                 grow_claim(context, cluster, id, &PatchParams::default()).await?;
             }
+            Self::ForceStop(id) => delete_pod(id, Some(0)).await?,
             Self::DeleteClaim(id) => delete_claim(id).await?,
             _ => return self.send_to_brokers(context, cluster).await,
         }
@@ -150,7 +154,7 @@ impl Action {
         cluster: &Cluster,
     ) -> Result<Progress, Error> {
         let action = self.clone();
-        let throttle = ByteSize(parse_bytes(&cluster.spec.rebalance.throttle).unwrap_or(0));
+        let throttle = cluster.spec.rebalance.throttle().map_err(Error::Rejected)?;
         // Without a rebalance, draining no broker still removes the throttle of an earlier drain.
         let final_goal = if cluster.spec.rebalance.enabled {
             Goal::Rebalance {

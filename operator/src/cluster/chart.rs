@@ -24,8 +24,8 @@ use super::spec::{Cluster, ClusterSpec};
 use crate::connection::{Endpoints, unavailable};
 use crate::context::Error;
 
-/// The pod annotation with the security protocol, such as `SASL_SSL`.
-pub const PROTOCOL_ANNOTATION: &str = "tailwater.dev/security-protocol";
+/// The pod annotation with [`ClusterSpec::connection_settings`].
+pub const CONNECTION_ANNOTATION: &str = "tailwater.dev/connection-settings";
 pub const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// How long a cluster's objects are reused. This also removes the entries of deleted clusters.
@@ -213,8 +213,8 @@ pub fn values(
         ("image", "tag", &*spec.version),
         (
             "podAnnotations",
-            PROTOCOL_ANNOTATION,
-            spec.security_protocol(),
+            CONNECTION_ANNOTATION,
+            &spec.connection_settings(),
         ),
     ] {
         if values[parent].is_null() || values[parent].is_object() {

@@ -14,6 +14,7 @@
 //! restart but not its own removal.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use bytesize::ByteSize;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -21,6 +22,7 @@ use semver::Version;
 
 use super::action::Action;
 use super::observed::{Brokers, ClaimState, Observed, PodState};
+use super::quantity::parse_quantity;
 use super::spec::{ClusterSpec, ClusterStatus};
 
 /// The chart's values that a spec must not have, each with what to use instead.
@@ -68,11 +70,6 @@ fn wait(reason: &'static str, message: String) -> Step {
     Step::Wait { reason, message }
 }
 
-/// Parses a size such as `20Gi`, which is a Kubernetes quantity, or `50MiB`.
-pub fn parse_bytes(text: &str) -> Option<u64> {
-    text.parse::<ByteSize>().ok().map(|size| size.as_u64())
-}
-
 /// All that a decision depends on.
 #[derive(Clone, Copy)]
 pub struct Situation<'a> {
@@ -89,26 +86,21 @@ impl Situation<'_> {
                 return Err(format!("{} cannot be set: {remedy}", path.join(".")));
             }
         }
-        let throttle = &self.spec.rebalance.throttle;
-        if parse_bytes(throttle).is_none() {
-            return Err(format!(
-                "rebalance.throttle is `{throttle}`: expected a size such as 50MiB"
-            ));
-        }
 
+        self.spec.rebalance.throttle()?;
         self.validate_version()?;
         self.validate_replicas()?;
         self.validate_storage()?;
 
-        let desired = self.spec.security_protocol();
+        let desired = self.spec.connection_settings();
         if let Some(set) = &self.observed.stateful_set
-            && set.security_protocol != desired
+            && set.connection_settings != desired
             && !self.spec.allow_downtime
         {
             return Err(format!(
-                "the change from {} to {desired} restarts all brokers at once, and clients need \
-                 new settings: set allowDowntime to go ahead",
-                set.security_protocol
+                "the change from `{}` to `{desired}` restarts all brokers at once, and clients may \
+                 need new settings: set allowDowntime to go ahead",
+                set.connection_settings
             ));
         }
         Ok(())
@@ -135,7 +127,15 @@ impl Situation<'_> {
         if ![3, 5].contains(&voters) {
             return Err(format!("voters is {voters}: use 3 or 5"));
         }
-        let was_standalone = self.status.voters.map(|voters| voters == 1);
+        let was_standalone = match self.status.voters {
+            Some(voters) => Some(voters == 1),
+            // The volumes may be those of a deleted Cluster.
+            None => self
+                .observed
+                .claims
+                .get(&0)
+                .and_then(|claim| claim.is_standalone),
+        };
         if was_standalone.is_some_and(|was| was != self.spec.is_standalone()) {
             return Err(format!(
                 "replicas is {replicas}, but a standalone broker and a cluster cannot become each \
@@ -145,6 +145,18 @@ impl Situation<'_> {
         if !self.spec.is_standalone() && replicas < voters {
             return Err(format!(
                 "replicas is {replicas}, fewer than the {voters} voters"
+            ));
+        }
+
+        // Only the brokers know whether fewer of them suffice. A removal that has begun was checked.
+        let size = self.observed.size();
+        if let Err(error) = &self.observed.brokers
+            && self
+                .leaving()
+                .any(|id| !self.status.decommissioned.contains(&id))
+        {
+            return Err(format!(
+                "replicas cannot be lowered from {size} while the brokers do not respond: {error}"
             ));
         }
 
@@ -161,7 +173,7 @@ impl Situation<'_> {
 
     fn validate_storage(&self) -> Result<(), String> {
         let size = &self.spec.storage.size;
-        let Some(size_bytes) = parse_bytes(size) else {
+        let Some(size_bytes) = parse_quantity(size) else {
             return Err(format!(
                 "storage.size is `{size}`: expected a size such as 20Gi"
             ));
@@ -176,7 +188,11 @@ impl Situation<'_> {
             }
         }
 
+        let encrypts = self.spec.text(&["encryption", "secretName"]).is_some();
         match &self.observed.stateful_set {
+            Some(set) if set.is_encrypted != encrypts => {
+                Err("encryption cannot be enabled or disabled for existing volumes".to_owned())
+            }
             Some(set) if set.storage_class != self.spec.storage.class_name => Err(format!(
                 "storage.className cannot change from `{}`, because the volumes would stay",
                 set.storage_class
@@ -185,10 +201,25 @@ impl Situation<'_> {
         }
     }
 
+    /// Returns the brokers that have a pod but are not in the spec. Further pods of a standalone
+    /// broker are not part of it, so there is nothing to move off them.
+    fn leaving(&self) -> Range<i32> {
+        if self.spec.is_standalone() {
+            return 0..0;
+        }
+        self.spec.replicas..self.observed.size()
+    }
+
     /// Returns the numbers of pods and voters to run now. A pod stays for as long as its broker has
     /// a replica or a vote, or could still get a replica. It even returns if someone else has scaled
     /// the StatefulSet down.
     pub fn shape(&self) -> Shape {
+        if self.spec.is_standalone() {
+            return Shape {
+                replicas: 1,
+                voters: 1,
+            };
+        }
         let Observed {
             claims, brokers, ..
         } = self.observed;
@@ -207,11 +238,7 @@ impl Situation<'_> {
         let needed = candidates.filter(is_needed).max().map_or(0, |id| id + 1);
 
         // Pods learn of new voters only after the quorum has changed.
-        let desired_voters = if self.spec.is_standalone() {
-            1
-        } else {
-            self.spec.voters
-        };
+        let desired_voters = self.spec.voters;
         let has_changed = |brokers: &Brokers| brokers.voters.iter().copied().eq(0..desired_voters);
         let voters = match self.status.voters {
             Some(voters) if !brokers.as_ref().is_ok_and(has_changed) => voters,
@@ -234,6 +261,13 @@ impl Situation<'_> {
             (claim.uid.clone(), since.unwrap_or(Time(self.observed.now)))
         };
         status.lost_volumes = self.lost_claims().map(lost_since).collect();
+
+        status.working_revisions.clear();
+        for pod in self.observed.pods.values() {
+            if pod.ready_since.is_some() || self.status.working_revisions.contains(&pod.revision) {
+                status.working_revisions.insert(pod.revision.clone());
+            }
+        }
         if self.spec.paused || matches!(admission, Admission::Rejected(_)) {
             return status;
         }
@@ -241,7 +275,7 @@ impl Situation<'_> {
         let size = self.observed.size();
         status.voters = Some(self.shape().voters);
         status.needs_rebalance |= size > 0 && size != self.spec.replicas;
-        status.decommissioned.extend(self.spec.replicas..size);
+        status.decommissioned.extend(self.leaving());
         if let Ok(brokers) = &self.observed.brokers {
             let has_returned = |id: &i32| {
                 *id < self.spec.replicas
@@ -360,7 +394,7 @@ impl Situation<'_> {
 
     /// Returns the brokers whose claims ask for less than the spec, and can be resized.
     pub fn small_volumes(&self) -> Vec<i32> {
-        let size_bytes = parse_bytes(&self.spec.storage.size).unwrap_or(0);
+        let size_bytes = parse_quantity(&self.spec.storage.size).unwrap_or(0);
         let is_small = |claim: &ClaimState| {
             let is_resizable = claim.capacity_bytes.is_some() && !claim.is_terminating;
             is_resizable && claim.requested_bytes < size_bytes
@@ -413,14 +447,9 @@ impl Situation<'_> {
         let outdated = pods.filter(|(_, pod)| pod.is_outdated && !pod.is_terminating);
         let mut outdated: Vec<(i32, &PodState)> = outdated.map(|(id, pod)| (*id, pod)).collect();
 
-        // Brokers with different protocols cannot form a cluster. And a pod whose broker does not
-        // run serves nobody, and may need the new template to start.
-        let is_useless =
-            |pod: &PodState| !pod.is_running || pod.security_protocol != set.security_protocol;
-        let useless = outdated.iter().filter(|(_, pod)| is_useless(pod));
-        let useless: Vec<i32> = useless.map(|(id, _)| *id).collect();
-        if !useless.is_empty() {
-            return Step::Act(Action::Restart(useless));
+        let out_of_turn = self.out_of_turn(&outdated, &set.connection_settings);
+        if !out_of_turn.is_empty() {
+            return Step::Act(Action::Restart(out_of_turn));
         }
 
         // Take an unready pod first, because no other can go before it. Take the controller last,
@@ -453,6 +482,37 @@ impl Situation<'_> {
         Step::Act(Action::Restart(vec![id]))
     }
 
+    /// Returns the outdated pods that need not wait for the others to be in sync, because they may
+    /// be the reason why the others are not.
+    fn out_of_turn(&self, outdated: &[(i32, &PodState)], connection_settings: &str) -> Vec<i32> {
+        // A pod is of no use if it cannot reach the updated ones, or its template has never worked.
+        let mut useless = Vec::new();
+        for (id, pod) in outdated {
+            if pod.connection_settings != connection_settings
+                || !self.status.working_revisions.contains(&pod.revision)
+            {
+                useless.push(*id);
+            }
+        }
+        if !useless.is_empty() {
+            return useless;
+        }
+
+        // A broker that has stopped may need the new template, say for more memory. But if that
+        // template fails too, the kubelet's restart with the old one is the better chance.
+        let is_failing = |pod: &PodState| {
+            let is_starting = pod.is_running && !pod.has_restarted;
+            pod.is_terminating || (!pod.is_outdated && pod.ready_since.is_none() && !is_starting)
+        };
+        let pods = &self.observed.pods;
+        let may_try = |id| pods.get(&id).is_some_and(|pod| !is_failing(pod));
+        if !(0..self.observed.size()).all(may_try) {
+            return Vec::new();
+        }
+        let stopped = outdated.iter().find(|(_, pod)| !pod.is_running);
+        Vec::from_iter(stopped.map(|(id, _)| *id))
+    }
+
     /// Makes the first brokers the voters, by one change at a time (KIP-853).
     fn change_voters(&self) -> Step {
         let brokers = self.observed.brokers.as_ref().ok();
@@ -478,7 +538,7 @@ impl Situation<'_> {
     /// Moves all replicas off the brokers that are to be removed. [`Self::shape`] then drops their
     /// pods.
     fn drain(&self) -> Step {
-        let leaving = Vec::from_iter(self.spec.replicas..self.observed.size());
+        let leaving = Vec::from_iter(self.leaving());
         if leaving.is_empty() {
             return Step::Done;
         }
@@ -513,10 +573,9 @@ impl Situation<'_> {
         let mut step = Step::Done;
         let first_removed = self.spec.replicas.max(self.observed.size());
         for &id in self.status.decommissioned.range(first_removed..) {
-            let has_stopped =
-                !self.observed.pods.contains_key(&id) && !brokers.running.contains(&id);
+            let pod = self.observed.pods.get(&id);
             let claim = self.observed.claims.get(&id);
-            if !has_stopped {
+            if brokers.running.contains(&id) || pod.is_some_and(|pod| !pod.is_overdue) {
                 step = wait(
                     "Decommissioning",
                     format!("broker {id} has not stopped yet"),
@@ -526,6 +585,8 @@ impl Situation<'_> {
                     "Decommissioning",
                     format!("broker {id} still has replicas or a vote"),
                 );
+            } else if pod.is_some() {
+                return Step::Act(Action::ForceStop(id));
             } else if brokers.fenced.contains(&id) {
                 return Step::Act(Action::Unregister(id));
             } else if claim.is_some_and(|claim| !claim.is_terminating) {

@@ -16,6 +16,7 @@ mod decide;
 mod objects;
 mod observe;
 mod observed;
+mod quantity;
 mod spec;
 
 use std::sync::Arc;
@@ -86,7 +87,7 @@ pub async fn run(context: &Arc<Context>) {
                 .with_config(context::controller_config())
                 .run(
                     async |cluster, context| {
-                        let outcome = context::with_timeout(reconcile(&context, &cluster)).await;
+                        let outcome = context::isolate(reconcile(&context, &cluster)).await;
                         if let Err(error) = &outcome {
                             report_failure(&context, &cluster, error).await?;
                         }

@@ -78,6 +78,10 @@ impl Changes {
             if kind == "Secret" && object.name_any() == cluster.name_any() {
                 let has_data = !situation.observed.claims.is_empty();
                 changes.secret = compare_secret(context, cluster, object, has_data).await?;
+            } else if kind == "StatefulSet" && !object.data["spec"].is_object() {
+                return Err(Error::Rejected(
+                    "the values produce an invalid StatefulSet".to_owned(),
+                ));
             } else if !KINDS.iter().any(|(_, known)| *known == kind) {
                 return Err(Error::Rejected(format!(
                     "the values must not produce a {kind}"
@@ -309,6 +313,10 @@ async fn check_secrets_exist(context: &Context, cluster: &Cluster) -> Result<(),
         (
             "tls.secretName",
             Some(&*spec.tls.secret_name).filter(|name| !name.is_empty()),
+        ),
+        (
+            "encryption.secretName",
+            spec.text(&["encryption", "secretName"]),
         ),
         ("existingSecret", spec.text(&["existingSecret"])),
     ] {

@@ -14,9 +14,9 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt as _};
 
-use super::chart::{PROTOCOL_ANNOTATION, ZONE_LABEL};
-use super::decide::parse_bytes;
+use super::chart::{CONNECTION_ANNOTATION, ZONE_LABEL};
 use super::observed::{Brokers, ClaimState, Observed, PodState, StatefulSetState};
+use super::quantity::parse_quantity;
 use super::spec::Cluster;
 use super::{brokers, claim_name, connect, pod_name, selector};
 use crate::context::{Context, Error};
@@ -123,14 +123,16 @@ fn stateful_set_state(set: &StatefulSet) -> Option<StatefulSetState> {
         .spec
         .as_ref()?;
     let annotations = spec.template.metadata.as_ref()?.annotations.as_ref()?;
+    let volumes = spec.template.spec.as_ref()?.volumes.as_ref()?;
 
     Some(StatefulSetState {
+        is_encrypted: volumes.iter().any(|volume| volume.name == "encryption"),
         replicas: spec.replicas.unwrap_or(1),
         is_current: seen == set.metadata.generation,
         min_ready_s: spec.min_ready_seconds.unwrap_or(0),
         storage_class: claim.storage_class_name.clone().unwrap_or_default(),
-        security_protocol: annotations
-            .get(PROTOCOL_ANNOTATION)
+        connection_settings: annotations
+            .get(CONNECTION_ANNOTATION)
             .cloned()
             .unwrap_or_default(),
     })
@@ -147,11 +149,16 @@ fn pod_state(pod: &Pod, set: &StatefulSet) -> PodState {
     let broker = containers
         .into_iter()
         .find(|container| container.name == "tailwater");
+    let has_restarted = broker
+        .as_ref()
+        .is_some_and(|broker| broker.restart_count > 0);
     let container = broker.and_then(|broker| broker.state).unwrap_or_default();
 
-    let is_terminating = pod.metadata.deletion_timestamp.is_some();
+    let grace_end = pod.metadata.deletion_timestamp.as_ref().map(|time| time.0);
+    let is_terminating = grace_end.is_some();
     let ready = condition("Ready", "True").filter(|_| !is_terminating);
     let unschedulable = condition("PodScheduled", "False").and_then(|found| found.message.clone());
+    let revision = pod.labels().get("controller-revision-hash");
     let latest = set
         .status
         .as_ref()
@@ -162,10 +169,13 @@ fn pod_state(pod: &Pod, set: &StatefulSet) -> PodState {
         ready_since: ready.and_then(|ready| Some(ready.last_transition_time.as_ref()?.0)),
         is_running: container.running.is_some(),
         is_terminating,
-        is_outdated: pod.labels().get("controller-revision-hash") != latest,
-        security_protocol: pod
+        is_overdue: grace_end.is_some_and(|end| end < Timestamp::now()),
+        has_restarted,
+        revision: revision.cloned().unwrap_or_default(),
+        is_outdated: revision != latest,
+        connection_settings: pod
             .annotations()
-            .get(PROTOCOL_ANNOTATION)
+            .get(CONNECTION_ANNOTATION)
             .cloned()
             .unwrap_or_default(),
         problem: unschedulable.or(container.waiting.and_then(|waiting| waiting.reason)),
@@ -193,7 +203,7 @@ async fn lacks_rack(context: &Context, cluster: &Cluster, pod: &Pod) -> Result<b
 }
 
 fn claim_state(claim: &PersistentVolumeClaim) -> ClaimState {
-    let bytes = |sizes: &BTreeMap<String, Quantity>| parse_bytes(&sizes.get("storage")?.0);
+    let bytes = |sizes: &BTreeMap<String, Quantity>| parse_quantity(&sizes.get("storage")?.0);
     let spec = claim.spec.as_ref();
     let requests = spec.and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
     let status = claim.status.as_ref();
@@ -204,6 +214,10 @@ fn claim_state(claim: &PersistentVolumeClaim) -> ClaimState {
         requested_bytes: requests.and_then(bytes).unwrap_or(0),
         capacity_bytes: bound.and_then(|status| bytes(status.capacity.as_ref()?)),
         is_terminating: claim.metadata.deletion_timestamp.is_some(),
+        is_standalone: claim
+            .labels()
+            .get("tailwater/voters")
+            .map(|voters| voters == "standalone"),
         is_lost: false,
     }
 }

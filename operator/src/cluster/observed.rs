@@ -24,7 +24,8 @@ pub struct StatefulSetState {
     /// The pause between two restarts.
     pub min_ready_s: i32,
     pub storage_class: String,
-    pub security_protocol: String,
+    pub is_encrypted: bool,
+    pub connection_settings: String,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -34,10 +35,16 @@ pub struct PodState {
     pub ready_since: Option<Timestamp>,
     /// Whether the broker's container is running.
     pub is_running: bool,
+    /// Whether that container has been restarted in this pod.
+    pub has_restarted: bool,
     pub is_terminating: bool,
-    /// Whether the pod was made from an earlier template.
+    /// Whether the pod is still terminating after its grace period, as it does on a dead node.
+    pub is_overdue: bool,
+    /// The hash of the template from which the pod was made.
+    pub revision: String,
+    /// Whether that is an earlier template.
     pub is_outdated: bool,
-    pub security_protocol: String,
+    pub connection_settings: String,
     /// What Kubernetes says about a pod that cannot be scheduled or started.
     pub problem: Option<String>,
     /// Whether the pod's node has a zone that did not become the broker's rack.
@@ -51,6 +58,8 @@ pub struct ClaimState {
     /// The size of the volume, or `None` if the claim is not bound to one.
     pub capacity_bytes: Option<u64>,
     pub is_terminating: bool,
+    /// Whether the claim was made for a standalone broker, if its labels say so.
+    pub is_standalone: Option<bool>,
     /// Whether the volume was deleted, or is local to a node that is not ready or does not exist.
     pub is_lost: bool,
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytesize::ByteSize;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::CustomResource;
 use schemars::JsonSchema;
@@ -67,7 +68,8 @@ pub struct ClusterSpec {
     /// Whether an upgrade ends by raising the feature level, after which it cannot be rolled back.
     #[serde(default = "enabled")]
     pub raise_feature_levels: bool,
-    /// Allows enabling or disabling TLS or SASL, for which all brokers restart at once.
+    /// Allows changing sasl.enabled, tls.secretName, existingSecret or clusterDomain, for which all
+    /// brokers restart at once.
     #[serde(default)]
     pub allow_downtime: bool,
     /// Other namespaces whose Topics, Users and ApplyFiles may refer to this cluster. Whoever can
@@ -165,6 +167,15 @@ impl Default for Rebalance {
     }
 }
 
+impl Rebalance {
+    /// Parses the throttle. The error is a message for the user.
+    pub fn throttle(&self) -> Result<ByteSize, String> {
+        let text = &self.throttle;
+        text.parse()
+            .map_err(|_| format!("rebalance.throttle is `{text}`: expected a size such as 50MiB"))
+    }
+}
+
 /// What the operator has observed, and what it must remember through its restarts.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
@@ -194,6 +205,8 @@ pub struct ClusterStatus {
     pub endpoints: Option<Endpoints>,
     /// The brokers that the operator has begun to remove. It uncordons those that return.
     pub decommissioned: BTreeSet<i32>,
+    /// The revisions of the current pods with which some pod has been ready.
+    pub working_revisions: BTreeSet<String>,
     /// Whether the number of brokers has changed since the last rebalance.
     pub needs_rebalance: bool,
     /// Since when each lost volume has been lost, by the UID of its claim.
@@ -213,6 +226,25 @@ impl ClusterSpec {
             (true, true) => "SASL_PLAINTEXT",
             (true, false) => "SASL_SSL",
         }
+    }
+
+    /// Describes the settings on which brokers must agree to reach and trust each other. They
+    /// cannot change one broker at a time.
+    pub fn connection_settings(&self) -> String {
+        let mut settings = self.security_protocol().to_owned();
+        for (name, value) in [
+            (
+                "tls.secretName",
+                Some(&*self.tls.secret_name).filter(|name| !name.is_empty()),
+            ),
+            ("existingSecret", self.text(&["existingSecret"])),
+            ("clusterDomain", self.text(&["clusterDomain"])),
+        ] {
+            if let Some(value) = value {
+                settings += &format!(" {name}={value}");
+            }
+        }
+        settings
     }
 
     /// Returns one of the chart's other values, by its path such as `["external", "enabled"]`.

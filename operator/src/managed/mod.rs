@@ -121,7 +121,7 @@ pub async fn run<K: Managed>(context: &Arc<Context>) {
         Controller::for_stream(changes, store)
             .with_config(context::controller_config())
             .run(
-                async |resource, shared| context::with_timeout(shared.reconcile(&resource)).await,
+                async |resource, shared| context::isolate(shared.reconcile(&resource)).await,
                 |resource, error, _| context::retry(&*resource, error),
                 Arc::clone(&shared),
             )

@@ -6,6 +6,7 @@ of cluster/test_upgrade.py.
 
 import collections
 import itertools
+import json
 import threading
 
 import confluent_kafka
@@ -19,6 +20,7 @@ from system.deploy.kubernetes import SMALL_BROKERS
 from system.deploy.operator import TIMEOUT_S, Operator, Resource
 from system.deploy.release import DOMAIN, certificate
 from system.harness.cli import BINARY
+from system.harness.tools import run
 from system.harness.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.kubelet, pytest.mark.timeout(7200)]
@@ -253,12 +255,26 @@ class Scenario:
 
     def shrink(self):
         self.wait_until_ready()
-        self.check_rejected({"replicas": 2}, "2", undo={"replicas": 3})
+        self.check_rejected({"replicas": 2}, "2", undo={"replicas": 3, "rebalance": {"throttle": "1B"}})
+
+        # The moves cannot finish under that throttle, so a new one must apply to them.
+        status = [BINARY, "cluster", "status", "--format=jsonl", "-F", self.admin_properties()]
+        wait_until("replicas are moving", lambda: json.loads(run(*status))["reassignments"], TIMEOUT_S, 1)
+        self.cluster.change({"rebalance": {"throttle": "50MiB"}})
         self.wait_until_ready()
         self.check_replicas({0, 1, 2})
         wait_until("the pod is gone", lambda: "events-3" not in self.pods(), TIMEOUT_S, 1)
         claims = f"{CORE}/persistentvolumeclaims"
         wait_until("its claim is gone", lambda: len(self.k8s.get(claims)["items"]) == 3, TIMEOUT_S, 1)
+
+    def admin_properties(self):
+        """Writes the administrator's client properties, and returns their file."""
+        password = self.k8s.secret("events")["admin-password"].decode()
+        settings = {key: self.config[key] for key in ("bootstrap.servers", "security.protocol")}
+        settings |= {"ssl.ca.location": self.k8s.work / "ca.crt", "sasl.username": "admin", "sasl.password": password}
+        file = self.k8s.work / "admin.properties"
+        file.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
+        return file
 
     def check_records(self):
         self.load.finish()

@@ -69,6 +69,8 @@ class Scenario:
     def __init__(self, k8s):
         self.k8s, specs = k8s, documented_specs()
         self.spec = {**specs["Cluster"], **ON_ONE_NODE, "replicas": 1, "services": {"enabled": ["registry"]}}
+        # The API server stores this size in another unit.
+        self.spec["storage"] = {"size": "1.8Gi"}
         self.spec["config"] = {**self.spec["config"], "services-allow-insecure": True}
         self.cluster = Resource(k8s, "Cluster", "events", self.spec)
         self.topic = Resource(k8s, "Topic", "orders", specs["Topic"])
@@ -211,7 +213,8 @@ class Scenario:
             ({"resourcess": {}}, "resourcess"),
             ({"monitoring": {"serviceMonitor": {"enabled": True}}}, "Prometheus Operator"),
             ({"tolerations": [{"operator": "Sometimes"}]}, "Sometimes"),
-            ({"existingSecret": "missing"}, "no such Secret"),
+            ({"clusterDomain": "invalid:9092,other.svc.cluster.local", "allowDowntime": True}, "pattern"),
+            ({"existingSecret": "missing", "allowDowntime": True}, "no such Secret"),
             ({"external": {"enabled": True}}, "external.addresses"),
         ]:
             self.cluster.change(change)

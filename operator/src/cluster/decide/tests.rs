@@ -28,7 +28,8 @@ impl World {
         let pod = PodState {
             ready_since: Some(seconds_ago(3600)),
             is_running: true,
-            security_protocol: "PLAINTEXT".to_owned(),
+            revision: "working".to_owned(),
+            connection_settings: "PLAINTEXT".to_owned(),
             ..PodState::default()
         };
         let claim = |id| ClaimState {
@@ -63,7 +64,8 @@ impl World {
             is_current: true,
             min_ready_s: 30,
             storage_class: String::new(),
-            security_protocol: "PLAINTEXT".to_owned(),
+            is_encrypted: false,
+            connection_settings: "PLAINTEXT".to_owned(),
         };
 
         Self {
@@ -71,6 +73,7 @@ impl World {
                 .expect("a spec"),
             status: ClusterStatus {
                 voters: Some(size.min(3)),
+                working_revisions: ["working".to_owned()].into(),
                 minimum_version: Some("0.2.0".to_owned()),
                 ..ClusterStatus::default()
             },
@@ -257,6 +260,27 @@ fn unsafe_specs_are_rejected() {
             ("Rejected: replicas is 1, but a standalone", |world| {
                 world.spec.replicas = 1
             }),
+            ("Rejected: replicas cannot be lowered from 4", |world| {
+                world.spec.replicas = 3;
+                world.lose_controller();
+            }),
+            ("Rejected: replicas is 1, but a standalone", |world| {
+                world.spec.replicas = 1;
+                world.status = ClusterStatus::default();
+                world.claim(0).is_standalone = Some(false);
+            }),
+            (
+                "Rejected: the change from `PLAINTEXT` to `PLAINTEXT clusterDomain=corp`",
+                |world| {
+                    world
+                        .spec
+                        .values
+                        .insert("clusterDomain".into(), json!("corp"));
+                },
+            ),
+            ("Rejected: encryption cannot", |world| {
+                world.set().is_encrypted = true
+            }),
             ("Rejected: voters is 4", |world| world.spec.voters = 4),
             (
                 "Rejected: replicas is 3, but partition orders-2 has 4 replicas",
@@ -266,7 +290,7 @@ fn unsafe_specs_are_rejected() {
                 },
             ),
             (
-                "Rejected: the change from PLAINTEXT to SASL_PLAINTEXT",
+                "Rejected: the change from `PLAINTEXT` to `SASL_PLAINTEXT`",
                 |world| {
                     world.spec.sasl.enabled = true;
                 },
@@ -370,12 +394,31 @@ fn pods_that_a_bad_spec_has_broken_get_the_corrected_one() {
                 world.stop(1);
                 world.pod(1).is_running = true;
             }),
-            ("restart brokers 0, 2", |world| {
+            // Brokers that have worked before get the new template one at a time.
+            ("restart broker 0", |world| {
                 world.outdate(0..3);
                 world.stop(0);
                 world.stop(2);
                 world.lose_controller();
             }),
+            ("restart brokers 0, 1, 2", |world| {
+                world.outdate(0..3);
+                world.status.working_revisions.clear();
+                for id in 0..3 {
+                    world.pod(id).ready_since = None;
+                }
+                world.lose_controller();
+            }),
+            // The new template fails on broker 1, so broker 0 keeps the old one through its crash.
+            (
+                "Restarting: broker 0 is next, but the pod of broker 1",
+                |world| {
+                    world.outdate([0, 2]);
+                    world.pod(1).revision = "broken".into();
+                    world.stop(1);
+                    world.stop(0);
+                },
+            ),
         ],
     );
     check(
@@ -388,7 +431,7 @@ fn pods_that_a_bad_spec_has_broken_get_the_corrected_one() {
 }
 
 #[test]
-fn another_security_protocol_restarts_all_brokers_with_consent() {
+fn another_connection_settings_restarts_all_brokers_with_consent() {
     let mut world = World::healthy(3);
     world.spec.tls.secret_name = "tls".into();
     world.spec.allow_downtime = true;
@@ -396,7 +439,7 @@ fn another_security_protocol_restarts_all_brokers_with_consent() {
     assert!(world.step().starts_with("update"));
 
     world.objects_differ = false;
-    world.set().security_protocol = "SSL".into();
+    world.set().connection_settings = "SSL tls.secretName=tls".into();
     world.outdate(0..3);
     assert_eq!(world.step(), "restart brokers 0, 1, 2");
 }
@@ -474,6 +517,12 @@ fn brokers_are_emptied_before_their_pods_go() {
                 world.drain();
                 world.set().replicas = 3;
             }),
+            ("delete the pod of broker 3 by force", |world| {
+                world.drain();
+                world.stop(3);
+                world.set().replicas = 3;
+                world.pod(3).is_overdue = true;
+            }),
             ("unregister broker 3", World::scale_down),
             ("delete the empty volume of broker 3", |world| {
                 world.scale_down();
@@ -507,6 +556,17 @@ fn volumes_of_a_deleted_cluster_all_get_a_pod() {
             world.status = ClusterStatus::default();
             world.observed.stateful_set = None;
             world.observed.pods.clear();
+            world.lose_controller();
+        })],
+    );
+}
+
+#[test]
+fn standalone_broker_stays_alone_when_its_stateful_set_is_scaled() {
+    check(
+        1,
+        &[("update to 1 pods", |world| {
+            world.set().replicas = 3;
             world.lose_controller();
         })],
     );

@@ -44,7 +44,9 @@ spec:
             properties:
               allowDowntime:
                 default: false
-                description: Allows enabling or disabling TLS or SASL, for which all brokers restart at once.
+                description: |-
+                  Allows changing sasl.enabled, tls.secretName, existingSecret or clusterDomain, for which all
+                  brokers restart at once.
                 type: boolean
               allowedNamespaces:
                 default: []
@@ -281,6 +283,12 @@ spec:
                 format: int32
                 nullable: true
                 type: integer
+              workingRevisions:
+                default: []
+                description: The revisions of the current pods with which some pod has been ready.
+                items:
+                  type: string
+                type: array
             type: object
         required:
         - spec

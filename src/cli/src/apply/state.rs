@@ -5,10 +5,14 @@
 //! `--prune` removes it because the file does not list it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use anyhow::Context as _;
 use tailwater_client::security::Acl;
-use tailwater_client::{ConfigResource, DescribedConfig, DescribedConfigs, QuotaEntity, block_on};
+use tailwater_client::{
+    ConfigResource, DescribedConfig, DescribedConfigs, Partition, QuotaEntity, TopicPartition,
+    block_on,
+};
 use tailwater_metadata::config::{CORDON_CONFIG, MAINTENANCE_CONFIG};
 use tailwater_settings::client::BlockingClient;
 
@@ -44,7 +48,7 @@ impl ApplyScope {
 #[derive(Debug, Default)]
 pub(super) struct TopicState {
     pub(super) partitions: i32,
-    /// The smallest replica count, since a partition that is being moved has more.
+    /// The smallest replica count, once the ongoing reassignments are complete.
     pub(super) replication_factor: i16,
     /// Empty if the file does not list the topic.
     pub(super) configs: DescribedConfigs,
@@ -157,12 +161,23 @@ impl ClusterState {
         let listed: Vec<&str> = names.filter(|name| is_listed(name)).collect();
         let mut configs = block_on(client.topic_resource_configs(&listed))?;
 
+        // A partition that is being moved has extra replicas. Not every user may see the moves.
+        let mut reassignments = BTreeMap::new();
+        if cluster.brokers.len() > 1 && !listed.is_empty() {
+            reassignments = block_on(client.reassignments()).unwrap_or_default();
+        }
+
         for (name, topic) in &topics {
-            let replicas = topic
-                .partitions
-                .iter()
-                .map(|partition| partition.replicas.len())
-                .min();
+            let final_count = |partition: &Partition| match reassignments
+                .get(&TopicPartition::new(Arc::clone(name), partition.index))
+            {
+                Some(ongoing) => ongoing
+                    .replicas
+                    .len()
+                    .saturating_sub(ongoing.removing.len()),
+                None => partition.replicas.len(),
+            };
+            let replicas = topic.partitions.iter().map(final_count).min();
             let replicas = replicas
                 .with_context(|| format!("topic {name} has no partitions yet: try again"))?;
             let state = TopicState {

@@ -27,7 +27,7 @@ use tailwater_terminal::{counted, notice};
 
 use super::planner_input::PlannerInput;
 use super::snapshot::{self, Snapshot, without};
-use super::throttle::Throttle;
+use super::throttle::{Throttle, adjust_rates};
 
 /// The most partitions that move at a time. This limits the extra disk space, and the size of the
 /// throttle's lists.
@@ -280,6 +280,7 @@ pub fn advance_moves(
     };
     let ongoing = &earlier.reassignments;
     if !ongoing.is_empty() && !ongoing.values().any(copies_to_drained) {
+        adjust_rates(client, throttle.as_u64())?;
         return Ok(ongoing.len());
     }
 

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use tailwater_client::{Cluster, ConfigChange, Error, TopicPartition, block_on};
+use tailwater_client::{Cluster, ConfigChange, ConfigResource, Error, TopicPartition, block_on};
 use tailwater_settings::client::BlockingClient;
 
 use super::mover::Move;
@@ -87,16 +87,14 @@ impl Throttle {
         }
 
         self.has_rates = true;
-        let rates = RATES.map(|key| ConfigChange::Set(key.to_owned(), bytes_per_s.to_string()));
-        block_on(client.alter_broker_configs(None, &rates))?;
+        set_rates(client, bytes_per_s)?;
 
         self.remove_lists(client, |topic| !lists.contains_key(topic))
     }
 
     pub(super) fn remove(&mut self, client: &mut BlockingClient) -> Result<(), Error> {
         if self.has_rates {
-            let rates = RATES.map(|key| ConfigChange::Reset(key.to_owned()));
-            block_on(client.alter_broker_configs(None, &rates))?;
+            set_rates(client, 0)?;
             self.has_rates = false;
         }
         self.remove_lists(client, |_| true)
@@ -114,6 +112,27 @@ impl Throttle {
         }
         Ok(())
     }
+}
+
+/// Gives the moves that are running under a throttle another rate, or none for 0.
+pub(super) fn adjust_rates(client: &mut BlockingClient, bytes_per_s: u64) -> Result<(), Error> {
+    let defaults = block_on(client.resource_configs(&ConfigResource::ClusterDefault))?;
+    let current = defaults
+        .get(RATES[0])
+        .and_then(|rate| rate.override_value.as_ref());
+    if current.is_some_and(|current| *current != bytes_per_s.to_string()) {
+        set_rates(client, bytes_per_s)?;
+    }
+    Ok(())
+}
+
+/// Sets the rates of all brokers, or removes them for 0.
+fn set_rates(client: &mut BlockingClient, bytes_per_s: u64) -> Result<(), Error> {
+    let rates = RATES.map(|key| match bytes_per_s {
+        0 => ConfigChange::Reset(key.to_owned()),
+        rate => ConfigChange::Set(key.to_owned(), rate.to_string()),
+    });
+    block_on(client.alter_broker_configs(None, &rates))
 }
 
 /// Changes a topic's configuration, unless the topic has been deleted.
