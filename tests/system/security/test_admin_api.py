@@ -190,21 +190,24 @@ def test_three_hosts_need_no_other_security_flag(namespace_cluster):
     cluster = namespace_cluster
     listeners = ["--admin=0.0.0.0:9644", "--console=0.0.0.0:8080", "--registry=0.0.0.0:8081"]
     first, _, third = cluster.start_secure("--services=console,registry", *listeners).nodes.values()
-    assert "bootstrap.servers=h1:9092,h2:9092,h3:9092\n" in (cluster.secure / "client.properties").read_text()
+
+    def listing_all_nodes():
+        text = (cluster.secure / "client.properties").read_text()
+        return "bootstrap.servers=h1:9092,h2:9092,h3:9092\n" in text and text
+
+    properties = cluster.wait("client.properties lists all nodes", listing_all_nodes)
 
     # Import the files as on another machine, where the CA's path does not exist.
     laptop = cluster.work / "laptop"
     laptop.mkdir()
     shutil.copy(cluster.ca, laptop)
-    properties = (cluster.secure / "client.properties").read_text()
     (laptop / "client.properties").write_text(properties.replace(str(cluster.secure), "/absent"))
     cli = without_bootstrap(laptop)
     cli.run("profile", "add", "production", "-F", laptop / "client.properties", says="using .*laptop/ca.pem")
     (laptop / "client.properties").unlink()
 
-    bundle = json.loads(cli.run("bundle", "-o", "-"))
-    assert len(bundle["nodes"]) == 3
-    cli.run("latency", "--api", "Metadata", says="(?s)^(?!.*partial data)")
+    assert len(json.loads(cli.run("bundle", "-o", "-"))["nodes"]) == 3
+    cli.run("latency", "Metadata", says="(?s)^(?!.*partial data)")
     cli.run("top", "--once", "--admin", "h2:9644")
     cluster.wait("the registry is ready", lambda: request("GET", "https://h1:8081/ready", ca=cluster.ca).status == 200)
     (laptop / "order.avsc").write_text(SCHEMA)
