@@ -177,8 +177,9 @@ impl<R: Runtime> Client<R> {
         Ok(client)
     }
 
-    /// Returns the user name of the owner of the client's delegation token. Returns `None` with
-    /// other credentials, while the client is not connected, and with brokers other than Tailwater.
+    /// Returns the user name of the owner of the client's delegation token or bearer token. Returns
+    /// `None` with other credentials, while the client is not connected, and with brokers other
+    /// than Tailwater.
     pub fn token_owner(&self) -> Option<&str> {
         self.bootstrap.as_ref()?.token_owner.as_deref()
     }

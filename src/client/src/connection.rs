@@ -57,8 +57,7 @@ pub struct Connection<S> {
     length_prefix: LengthPrefix,
 
     sasl: Option<SaslSession>,
-    /// The owner of the delegation token that authenticated the connection, if the broker has named
-    /// one.
+    /// The owner of the token that authenticated the connection, if the broker has named one.
     pub(crate) token_owner: Option<String>,
     /// The broker's response to [`Config::forwarded_for`].
     pub(crate) acl_hosts: Option<Arc<AclHosts>>,

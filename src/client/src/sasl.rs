@@ -206,7 +206,7 @@ impl<S: Stream> Connection<S> {
             format!("authenticating to {}", self.addr())
         })?;
 
-        // For a delegation token, a Tailwater broker also names the token's owner.
+        // For a delegation token or a bearer token, a Tailwater broker also names its owner.
         self.token_owner = token_owner(&response).map(str::to_owned);
         let lifetime_ms = u64::try_from(response.session_lifetime_ms).unwrap_or(0);
         Ok(SaslReply {

@@ -1,10 +1,11 @@
-//! The owner of a delegation token, which Tailwater adds to the last SaslAuthenticate response as a
-//! private tagged field.
+//! The owner of a delegation token or a bearer token, which Tailwater adds to the last
+//! SaslAuthenticate response as a private tagged field.
 //!
 //! Tailwater's services, such as its HTTP API, authenticate to the broker with their own clients'
 //! credentials. They need the owner in order to count all tokens of one user against the same
-//! limits. Kafka gives a token's holder no way to learn the owner, and Kafka's clients ignore the
-//! field (KIP-482).
+//! limits, and to log the name that ACLs use: only the broker knows which claim of a bearer token
+//! holds that name. Kafka gives a token's holder no way to learn the owner, and Kafka's clients
+//! ignore the field (KIP-482).
 
 use crate::messages::SaslAuthenticateResponse;
 

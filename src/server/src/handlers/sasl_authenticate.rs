@@ -180,9 +180,9 @@ async fn authenticate(
             let lifetime_ms = i64::try_from(lifetime.as_millis()).unwrap_or(i64::MAX);
             let mut response = response.with_auth_bytes(last.into());
 
-            // A client that used a delegation token is told the token's owner, in a private tagged
-            // field.
-            if principal.by_token {
+            // A client that used a delegation token or a bearer token is told the token's owner, in
+            // a private tagged field.
+            if principal.by_token || session.sasl.used_bearer_token() {
                 response = with_token_owner(response, principal.name());
             }
             return Outcome::keep_open(response.with_session_lifetime_ms(lifetime_ms));

@@ -206,6 +206,11 @@ impl SaslAuthenticator {
         self.mechanism.get().is_some() || self.listener.sasl.is_none()
     }
 
+    /// Returns whether the client has authenticated with OAUTHBEARER.
+    pub(crate) fn used_bearer_token(&self) -> bool {
+        self.mechanism.get() == Some(Mechanism::OAuthBearer)
+    }
+
     /// Returns whether a SASL message is expected.
     pub(crate) fn is_in_progress(&self) -> bool {
         !matches!(

@@ -357,6 +357,11 @@ impl Logins {
             };
             match connected {
                 Ok(mut client) => {
+                    // The broker may take the user's name from another claim than `sub`.
+                    let name = match client.token_owner() {
+                        Some(owner) if scheme == Scheme::Bearer => owner.to_owned(),
+                        _ => name,
+                    };
                     self.limiter.withdraw(source, &limited_name);
                     self.audit
                         .authentication(&self.actor(&name, source.address), mechanism);
