@@ -27,6 +27,7 @@ pub(super) fn is_hidden(name: &str, value: &str) -> bool {
     matches!(name, "admin-token" | "cluster-secret-file" | "first-user" | "otlp-headers")
         || matches!(name, "cluster-secondary-secret-file" | "services-user")
         || matches!(name, "encryption-key" | "encryption-previous-key")
+        || name == "console-oidc-client-secret"
         // A URL may have credentials in its user information or its query.
         || (matches!(name, "otlp-endpoint" | "remote-storage" | "read-only") && value.contains(['@', '?']))
         || embeds_secret(value)

@@ -237,7 +237,7 @@ def test_pages_contain_every_match_once(site):
         while path:
             page = site.open.get(path)
             found += map(int, re.findall(r'class="mono">k(\d+)<', page))
-            path = (link := re.search(r'rel="next" href="([^"]+)"', page)) and html.unescape(link[1])
+            path = (link := re.search(r'rel="next" href="\.([^"]+)"', page)) and html.unescape(link[1])
         return sorted(found)
 
     for start in ({"from": "newest"}, {"from": "oldest"}, {"from": "time", "at": "-1h"}):
@@ -304,7 +304,7 @@ def test_broker_configuration_is_edited(site):
 
 def test_download_has_the_shown_messages_or_fails(site):
     shown = re.findall(r"\bk\d+", site.visit("/messages?topic=orders&match=json&filter=odd%3D1"))
-    link = site.browser.evaluate("document.querySelector('[href*=download]').getAttribute('href')")
+    link = site.browser.evaluate("document.querySelector('[href*=download]').getAttribute('href')")[1:]
     lines = site.open.get(link).splitlines()
     assert site.open.headers["Content-Disposition"] == 'attachment; filename="orders.jsonl"'
     assert len(lines) == 50 and {json.loads(line)["key"] for line in lines} == set(shown)

@@ -315,7 +315,7 @@ def test_console_rejects_a_form_of_an_older_revision(hub, new_site):
             if is_stale:
                 site.assign("edge: {}\n")
             browser.submit("dialog[open] form", labels="")
-            browser.submit("form[action='/confirm']")
+            browser.submit("form[action='./confirm']")
             browser.wait_for("changed by someone else" if is_stale else "Configured")
         assert not browser.problems
     assert (site.status()["labels"], hub.command("fleet", "export", site.name)) == ("", "edge: {}\n")

@@ -39,6 +39,7 @@ JMS, JMS_SOURCES = CACHE / "jms", TESTS / "system/gateways/jms"
 SARAMA_VERSION, TOXIPROXY_VERSION = "v1.62.0", "v2.12.0"
 SARAMA = CACHE / f"sarama-{SARAMA_VERSION}-toxiproxy-{TOXIPROXY_VERSION}"
 SPARKPLUG, SPARKPLUG_SOURCE = CACHE / "sparkplug", TESTS / "system/gateways/sparkplug"
+OIDC_PROVIDER, OIDC_PROVIDER_SOURCE = CACHE / "oidc-provider", TESTS / "system/console/provider"
 GUESTS = TESTS / "system/analytics/guests"
 
 
@@ -159,6 +160,7 @@ def install_base():
     run(TESTS / "tools", "venv", "java", "mvn", "node", "npm", "go", "kcat", "chromium", "openssl", "curl", "ip")
     run(TESTS / "clients/install")
     once(VENV.name, [BASE_REQUIREMENTS], python(BASE_REQUIREMENTS))
+    once(OIDC_PROVIDER.name, [OIDC_PROVIDER_SOURCE / "package-lock.json"], node(OIDC_PROVIDER_SOURCE))
 
 
 def install_rest():

@@ -11,10 +11,10 @@ from system.harness.process import TIMEOUT_S, Process
 from system.harness.waiting import wait_until
 
 
-def self_signed_certificate(directory, name="server"):
-    """Returns the paths of a new certificate for 127.0.0.1, and of its key."""
+def self_signed_certificate(directory, name="server", names="IP:127.0.0.1"):
+    """Returns the paths of a new certificate for the subject alternative `names`, and of its key."""
     certificate, key = directory / f"{name}.pem", directory / f"{name}-key.pem"
-    command = f"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN={name} -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
+    command = f"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN={name} -addext subjectAltName={names} -addext basicConstraints=CA:FALSE"
     subprocess.run([*command.split(), "-keyout", key, "-out", certificate], capture_output=True, check=True)
     return certificate, key
 

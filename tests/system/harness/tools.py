@@ -33,6 +33,7 @@ CONDA_PACKAGES = {
 DEBIAN_PACKAGES = {
     "busybox": ("busybox-static", "bin/busybox"),
     "containerd": ("containerd", "usr/bin/containerd"),
+    "nginx": ("nginx", "usr/sbin/nginx"),
     "prometheus": ("prometheus", "usr/bin/prometheus"),
     "promtool": ("prometheus", "usr/bin/promtool"),
     "ptp": ("containernetworking-plugins", "usr/lib/cni/ptp"),

@@ -80,11 +80,12 @@ pub fn sasl_credentials(mechanism: &str, user: &str, secret: &str) -> Option<Sas
 /// Returns the `sub` claim of a JSON Web Token. It is only a label; the broker validates the token.
 #[must_use]
 pub fn token_subject(token: &str) -> Option<String> {
-    Some(claims(token)?["sub"].as_str()?.to_owned())
+    Some(token_claims(token)?["sub"].as_str()?.to_owned())
 }
 
 /// Decodes the payload of a JSON Web Token, without checking its signature.
-fn claims(token: &str) -> Option<Value> {
+#[must_use]
+pub fn token_claims(token: &str) -> Option<Value> {
     serde_json::from_slice(&from_base64url(token.split('.').nth(1)?)?).ok()
 }
 
@@ -137,7 +138,7 @@ pub(crate) fn from_password(
     mechanisms: &[&str],
 ) -> Result<HeaderValue, ServiceError> {
     let authorization = if mechanisms.contains(&BEARER)
-        && claims(password).is_some_and(|claims| claims.is_object())
+        && token_claims(password).is_some_and(|claims| claims.is_object())
     {
         format!("Bearer {password}")
     } else {
@@ -193,7 +194,7 @@ impl Credentials {
             }
             Scheme::Bearer => {
                 let subject = token_subject(encoded).unwrap_or_else(|| "bearer token".to_owned());
-                let expires_s = claims(encoded).and_then(|claims| claims["exp"].as_f64());
+                let expires_s = token_claims(encoded).and_then(|claims| claims["exp"].as_f64());
                 (
                     subject,
                     encoded.to_owned(),

@@ -91,7 +91,9 @@ pub use clients::{ClientDescription, ClientList, ConnectedClient};
 pub use connections::{ConnectionPermit, ConnectionTable, limit_key};
 pub use connector::KnownBrokers;
 pub use context::{ServerOptions, ServiceConfig, ServiceContext, client_config};
-pub use credentials::{BEARER, sasl_credentials, supported_mechanisms, token_subject};
+pub use credentials::{
+    BEARER, sasl_credentials, supported_mechanisms, token_claims, token_subject,
+};
 pub use error::{ServiceError, error_response};
 pub use log_throttle::LogThrottle;
 pub use login::LoginId;

@@ -64,10 +64,10 @@ let searchTimer;
 on("input", "[data-search]", (form) => {
   clearTimeout(searchTimer);
   searchTimer = setTimeout(async () => {
-    const query = `?${new URLSearchParams(new FormData(form))}`;
-    history.replaceState(null, "", query);
-    const [page, rows] = [await load(query), `[data-rows="${form.dataset.search}"]`];
-    if (page && location.search === query) find(rows, page) ? find(rows).replaceWith(find(rows, page)) : location.reload();
+    const url = new URL(`?${new URLSearchParams(new FormData(form))}`, location);
+    history.replaceState(null, "", url);
+    const [page, rows] = [await load(url), `[data-rows="${form.dataset.search}"]`];
+    if (page && location.search === url.search) find(rows, page) ? find(rows).replaceWith(find(rows, page)) : location.reload();
   }, SEARCH_DELAY_MS);
 });
 
@@ -139,7 +139,7 @@ on("pointerout", ".plot", (plot) => showValues(plot.parentNode, null));
 function startTail() {
   const [rows, status, button] = ["#tail", "#tail-status", "#tail-pause"].map((id) => find(id));
   if (!rows) return;
-  const url = new URL(rows.dataset.stream, location);
+  const url = new URL(rows.dataset.stream, document.baseURI);
   let [stream, skipped] = [null, 0];
   const stop = (message) => {
     stream.close();

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use tailwater_client::Address;
 use tailwater_security::tls::Secret;
 
+use crate::{OidcConfig, PublicUrl};
+
 /// The cluster that the console shows, and how it is served.
 #[derive(Debug, Clone)]
 pub struct ConsoleConfig {
@@ -29,6 +31,10 @@ pub struct ConsoleConfig {
     pub tls: Option<Arc<rustls::ServerConfig>>,
     /// Further names to accept in the `Host` header, such as that of a reverse proxy.
     pub host_names: Vec<String>,
+    /// The URL at which browsers open the console, if a reverse proxy or `oidc` needs it.
+    pub public_url: Option<PublicUrl>,
+    /// The OpenID Connect provider through which users can sign in. It requires `public_url`.
+    pub oidc: Option<OidcConfig>,
     /// The proxies that are trusted to report their clients' addresses.
     pub trusted_proxies: tailwater_service::TrustedProxies,
     /// Whether users can read and produce records.

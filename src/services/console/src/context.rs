@@ -7,29 +7,34 @@
 //! a browser. A [`Quota`] rejects work at its limit, whereas a [`Budget`] or a semaphore makes it
 //! wait.
 
+use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::http::HeaderMap;
+use axum::response::{IntoResponse, Redirect, Response};
 use tailwater_analytics_api::{AnalyticsClient, AnalyticsError};
 use tailwater_client::{Client, Consumer, Tokio};
 use tailwater_schema::rest::authorization;
 use tailwater_schema::{RegistryClient, RegistryError};
 use tailwater_service::{
-    Budget, BudgetPermit, HostCheck, PooledClient, Quota, QuotaPermit, SignInAttempts, WorkerPool,
-    supported_mechanisms,
+    BEARER, Budget, BudgetPermit, HostCheck, PooledClient, Quota, QuotaPermit, SignInAttempts,
+    WorkerPool, supported_mechanisms,
 };
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::admin_api::AdminApi;
+use crate::cookie::Cookie;
 use crate::discovery::AdminApis;
 use crate::error::{ConsoleError, Result};
 use crate::history::History;
 use crate::location::Location;
+use crate::oidc::{self, Provider};
 use crate::session::{Session, Sessions};
-use crate::{ConsoleConfig, kafka};
+use crate::{ConsoleConfig, PublicUrl, kafka};
 
 /// Maximum requests that query the cluster at once. Others wait for up to [`QUEUE_TIMEOUT`].
 const REQUESTS_MAX: usize = 64;
@@ -60,11 +65,14 @@ const POLL_BYTES_MAX: usize = 16 << 20;
 /// The state that all requests share.
 pub(crate) struct Console {
     pub(crate) config: ConsoleConfig,
-    /// The SASL mechanisms that both the broker and the console support.
+    /// The SASL mechanisms that the sign-in form offers.
     pub(crate) mechanisms: Vec<&'static str>,
-    /// The name of the session cookie. It includes the port, because browsers share cookies among
-    /// all ports of a host.
-    pub(crate) cookie_name: String,
+    /// The identity provider, if users can sign in through OpenID Connect.
+    pub(crate) oidc: Option<Arc<Provider>>,
+    /// The cookie with the session's ID.
+    pub(crate) session_cookie: Cookie,
+    /// The cookie that binds a sign-in at the identity provider to the browser that started it.
+    pub(crate) browser_cookie: Cookie,
     pub(crate) sessions: Sessions,
     pub(crate) sign_in_attempts: SignInAttempts,
     /// The sign-ins that the broker is checking, by address. This budget is separate from
@@ -87,9 +95,27 @@ pub(crate) struct Console {
 
 impl Console {
     pub(crate) fn new(mut config: ConsoleConfig, address: SocketAddr) -> io::Result<Self> {
-        let mechanisms = supported_mechanisms("console", &config.sasl_mechanisms)?;
-        let has_tls = config.tls.is_some();
+        let mut mechanisms = supported_mechanisms("console", &config.sasl_mechanisms)?;
         let authenticates = !mechanisms.is_empty();
+        let public_url = config.public_url.as_ref();
+
+        let mut oidc = None;
+        if let Some(oidc_config) = &config.oidc {
+            let Some(url) = public_url.filter(|_| mechanisms.contains(&BEARER)) else {
+                let message = "OpenID Connect needs a public URL and the mechanism OAUTHBEARER";
+                return Err(io::Error::other(message));
+            };
+            let provider = Provider::new(oidc_config.clone(), url.clone());
+            oidc = Some(Arc::new(provider.map_err(io::Error::other)?));
+            if oidc_config.is_exclusive {
+                mechanisms.clear();
+            }
+        }
+
+        let has_tls = config.tls.is_some();
+        config
+            .host_names
+            .extend(public_url.map(|url| url.host().to_owned()));
         let host_check = HostCheck::new(
             &config.kafka,
             &config.host_names,
@@ -107,9 +133,11 @@ impl Console {
         kafka.response_bytes_max = 64 << 20;
 
         Ok(Self {
-            sessions: Sessions::new(!mechanisms.is_empty()),
+            sessions: Sessions::new(authenticates),
             mechanisms,
-            cookie_name: format!("tailwater_session_{}", address.port()),
+            oidc,
+            session_cookie: Cookie::new("session", address.port(), public_url),
+            browser_cookie: Cookie::new("browser", address.port(), public_url),
             sign_in_attempts: SignInAttempts::default(),
             sign_ins: Budget::new(SIGN_INS_MAX).with_owner_max(SIGN_INS_PER_ADDRESS_MAX),
             admin_apis: AdminApis::new(&config.admin),
@@ -126,7 +154,25 @@ impl Console {
     }
 
     pub(crate) fn requires_sign_in(&self) -> bool {
-        !self.mechanisms.is_empty()
+        !self.mechanisms.is_empty() || self.oidc.is_some()
+    }
+
+    /// Returns the path under which browsers open the console, such as `/kafka`. It is empty at the
+    /// root.
+    pub(crate) fn base_path(&self) -> &str {
+        let url = self.config.public_url.as_ref();
+        url.map_or("", PublicUrl::base_path)
+    }
+
+    /// Returns a redirect to one of the console's pages.
+    pub(crate) fn redirect(&self, location: impl fmt::Display) -> Response {
+        Redirect::to(&format!("{}{location}", self.base_path())).into_response()
+    }
+
+    /// Returns the valid session that the request's cookie identifies, and marks it as used.
+    pub(crate) fn session_of(&self, headers: &HeaderMap) -> Option<Arc<Session>> {
+        let id = self.session_cookie.value(headers).unwrap_or_default();
+        self.sessions.resume(id, Instant::now())
     }
 
     /// Fails unless users may read and produce records.
@@ -147,7 +193,7 @@ impl Console {
         session: &Session,
     ) -> std::result::Result<Client<Tokio>, tailwater_client::Error> {
         let mut config = self.config.kafka.clone();
-        config.sasl.clone_from(&session.credentials);
+        config.sasl = session.credentials();
         Box::pin(Client::connect(Tokio, config)).await
     }
 
@@ -155,7 +201,7 @@ impl Console {
     pub(crate) async fn client(&self, session: &Session) -> Result<PooledClient> {
         let connect = self.connect(session);
         session
-            .clients
+            .clients()
             .take(&session.principal, connect, ConsoleError::Busy)
             .await
     }
@@ -164,7 +210,7 @@ impl Console {
     /// registry.
     pub(crate) fn registry(&self, session: &Session) -> Option<RegistryClient> {
         let registry = self.config.registry.as_ref()?;
-        Some(registry.with_credentials(session.credentials.as_ref()))
+        Some(registry.with_credentials(session.credentials().as_ref()))
     }
 
     /// Calls the schema registry as the session's user.
@@ -201,7 +247,7 @@ impl Console {
                  console,analytics`, or set `--services-analytics-url`.",
             ))?;
         let client = client
-            .with_authorization(session.credentials.as_ref().and_then(authorization))
+            .with_authorization(session.credentials().as_ref().and_then(authorization))
             .with_timeout(Some(ANALYTICS_TIMEOUT));
 
         let busy = || ConsoleError::Busy("requests to the analytics service");
@@ -239,12 +285,15 @@ impl Console {
         Ok((admitted, running))
     }
 
-    /// Runs `work` within the limits on concurrency and time.
+    /// Runs `work` within the limits on concurrency and time, after renewing the session's token if
+    /// that is due.
     pub(crate) async fn limited<T>(
         &self,
-        session: &Session,
+        session: &Arc<Session>,
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
+        oidc::renew_if_due(session).await?;
+
         let permit = timeout(QUEUE_TIMEOUT, self.requests.acquire(&session.principal, 1)).await;
         let _permit = permit.map_err(|_| ConsoleError::Busy("concurrent requests"))?;
         timeout(REQUEST_TIMEOUT, work)
@@ -322,6 +371,8 @@ pub(crate) mod tests {
             gateways: Vec::new(),
             tls: None,
             host_names: Vec::new(),
+            public_url: None,
+            oidc: None,
             trusted_proxies: Default::default(),
             shows_messages: false,
             version: "",

@@ -32,6 +32,12 @@ pub(crate) enum ConsoleError {
     TimedOut,
     #[error("The admin API at {address} failed: {reason}")]
     AdminApi { address: String, reason: String },
+    /// The session's token has expired or was revoked, and cannot be renewed.
+    #[error("The session has ended. Sign in again.")]
+    SessionEnded,
+    /// The session's token has expired, and the attempt to renew it failed for this reason.
+    #[error("The session's token has expired and could not be renewed: {0}")]
+    Renewal(String),
     #[error("{0}")]
     Registry(RegistryError),
     #[error(transparent)]
@@ -109,9 +115,10 @@ impl ConsoleError {
         }
     }
 
-    /// Returns whether the broker rejected the user's credentials.
+    /// Returns whether the user's credentials are no longer valid, or never were.
     pub(crate) fn is_authentication_failure(&self) -> bool {
-        self.response_error() == Some(ResponseError::SaslAuthenticationFailed)
+        matches!(self, Self::SessionEnded)
+            || self.response_error() == Some(ResponseError::SaslAuthenticationFailed)
     }
 
     /// Returns whether a change that failed with this error may nevertheless have been applied.
@@ -169,6 +176,12 @@ impl ConsoleError {
                 S::BAD_GATEWAY,
                 "Cannot reach the admin API",
                 "Check the admin address and token that the console was started with.",
+            ),
+            Self::SessionEnded => (S::UNAUTHORIZED, "Signed out", ""),
+            Self::Renewal(_) => (
+                S::BAD_GATEWAY,
+                "Cannot use the identity provider",
+                "The session continues when the provider is available again.",
             ),
             Self::Registry(_) => (
                 S::BAD_GATEWAY,

@@ -15,7 +15,7 @@ const RESPONSE_HEADERS: [(HeaderName, &str); 4] = [
     (
         header::CONTENT_SECURITY_POLICY,
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src \
-         'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
+         'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'self'",
     ),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     // With `no-referrer`, browsers would send `Origin: null`.
@@ -24,10 +24,11 @@ const RESPONSE_HEADERS: [(HeaderName, &str); 4] = [
 ];
 
 const UNKNOWN_HOST: &str = "Unknown host name. To prevent DNS rebinding, the console accepts only \
-                            an IP address, localhost, a bootstrap server's name or a name in \
-                            --console-hosts.\n";
+                            an IP address, localhost, a bootstrap server's name, the host of \
+                            --console-url or a name in --console-hosts.\n";
 const CROSS_ORIGIN: &str = "Cross-origin request rejected: the Origin header must match the Host \
-                            header. A reverse proxy must pass both on unchanged.\n";
+                            header or --console-url. Behind a reverse proxy, set --console-url to \
+                            the URL in the browser.\n";
 
 /// Rejects a request from another host or origin, and adds the security headers to every response.
 /// This is an axum middleware.
@@ -56,9 +57,13 @@ fn rejection(console: &Console, request: &Request) -> Option<&'static str> {
         return Some(UNKNOWN_HOST);
     }
 
-    // Only the console's own pages may send a request that can change something.
+    // Only the console's own pages may send a request that can change something. A reverse proxy
+    // may have replaced the Host header, so the public URL's origin is accepted too.
     let origin = header_text(request.headers(), header::ORIGIN);
-    if !request.method().is_safe() && !is_same_origin(origin, host) {
+    let public_url = console.config.public_url.as_ref();
+    let is_own =
+        is_same_origin(origin, host) || public_url.is_some_and(|url| url.origin() == origin);
+    if !request.method().is_safe() && !is_own {
         return Some(CROSS_ORIGIN);
     }
     None

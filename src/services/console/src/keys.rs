@@ -49,6 +49,69 @@ pub(crate) const KEYS: &[Key] = &[
               a reverse proxy. IP addresses and localhost are always accepted.",
     },
     Key {
+        name: "console-url",
+        shape: "URL",
+        default: None,
+        doc: "URL at which browsers open the console through a reverse proxy, such as \
+              https://tools.example/kafka. The proxy may keep or strip the path. Required with \
+              console-oidc-issuer.",
+    },
+    Key {
+        name: "console-oidc-issuer",
+        shape: "URL",
+        default: None,
+        doc: "Issuer of the OpenID Connect provider through which users can sign in to the \
+              console. The Kafka listener must accept its tokens with OAUTHBEARER.",
+    },
+    Key {
+        name: "console-oidc-client-id",
+        shape: "ID",
+        default: None,
+        doc: "The console's client ID at the provider. The client's redirect URI is console-url \
+              followed by /oidc/callback.",
+    },
+    Key {
+        name: "console-oidc-client-secret",
+        shape: "FILE",
+        default: None,
+        doc: "File with the console's client secret. Without it, the console is a public client.",
+    },
+    Key {
+        name: "console-oidc-scopes",
+        shape: "SCOPE,...",
+        default: Some("openid,profile,email"),
+        doc: "Scopes that the console requests. Some providers issue a refresh token only for \
+              offline_access.",
+    },
+    Key {
+        name: "console-oidc-parameters",
+        shape: "NAME=VALUE&...",
+        default: None,
+        doc: "Further parameters of the authorization request, as a query string, such as \
+              audience=kafka.",
+    },
+    Key {
+        name: "console-oidc-token",
+        shape: "access|id",
+        default: Some("access"),
+        doc: "Which of the user's tokens the console presents to the brokers. Use id if the \
+              provider's access tokens are opaque.",
+    },
+    Key {
+        name: "console-oidc-ca",
+        shape: "FILE",
+        default: None,
+        doc: "PEM file with the CAs that verify the provider's certificate. Default: the system's \
+              CAs.",
+    },
+    Key {
+        name: "console-oidc-only",
+        shape: SWITCH,
+        default: Some("false"),
+        doc: "Let users sign in to the console only through the provider, and not with a password \
+              or a token of their own.",
+    },
+    Key {
         name: "console-admin",
         shape: "URL,...",
         default: None,

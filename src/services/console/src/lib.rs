@@ -8,7 +8,8 @@
 //!
 //! The console has no Kafka credentials of its own. Every Kafka request is sent as the signed-in
 //! user, and data from another source is shown only after the broker has confirmed that this user
-//! may describe its subject.
+//! may describe its subject. Users enter their credentials in `sign_in`, or get a bearer token from
+//! an identity provider through `oidc`.
 //!
 //! ```no_run
 //! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
@@ -22,6 +23,8 @@
 //!     gateways: Vec::new(),
 //!     tls: None,
 //!     host_names: Vec::new(),
+//!     public_url: None,
+//!     oidc: None,
 //!     trusted_proxies: Default::default(),
 //!     shows_messages: true,
 //!     version: "1.0.0",
@@ -35,6 +38,7 @@ mod admin_api;
 mod changes;
 mod config;
 mod context;
+mod cookie;
 mod discovery;
 mod error;
 mod guard;
@@ -42,7 +46,9 @@ mod history;
 mod kafka;
 mod keys;
 mod location;
+mod oidc;
 mod pages;
+mod public_url;
 mod records;
 mod routes;
 mod sampler;
@@ -58,6 +64,8 @@ use std::time::Duration;
 use tailwater_service::{ConnectionLimits, lock, serve_router};
 
 pub use config::{AdminDiscovery, AdminEndpoint, ConsoleConfig};
+pub use oidc::{BrokerToken, OidcConfig};
+pub use public_url::{PublicUrl, PublicUrlError};
 pub use service::ConsoleService;
 
 const LIMITS: ConnectionLimits = ConnectionLimits {
@@ -73,7 +81,8 @@ const LIMITS: ConnectionLimits = ConnectionLimits {
 /// Serves the console on `listener` until `shutdown` completes. Needs a multi-thread tokio runtime.
 ///
 /// # Errors
-/// Fails if the broker requires SASL and the console supports none of its mechanisms.
+/// Fails if the broker requires SASL and the console supports none of its mechanisms, or if the
+/// OpenID Connect configuration is unusable.
 pub async fn serve(
     config: ConsoleConfig,
     listener: tokio::net::TcpListener,
@@ -82,6 +91,10 @@ pub async fn serve(
     let tls = config.tls.clone();
     let proxies = config.trusted_proxies.clone();
     let console = Arc::new(context::Console::new(config, listener.local_addr()?)?);
+
+    if let Some(provider) = &console.oidc {
+        tokio::spawn(oidc::log_availability(Arc::clone(provider)));
+    }
 
     // The console runs until `shutdown` completes. The other three futures never end.
     tokio::select! {

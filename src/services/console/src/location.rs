@@ -3,6 +3,10 @@
 //!
 //! Pages build their links as a [`Location`], and read their request's parameters from one. The
 //! fields of a submitted form are added as further parameters.
+//!
+//! A location never includes the *base path*, under which a reverse proxy serves the console. A
+//! template renders it as a relative URL, such as `./topics`, which the browser resolves against
+//! the document's `<base>`. Templates must therefore contain no absolute paths.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -144,6 +148,12 @@ impl fmt::Display for Location {
         }
         let mut query = form_urlencoded::Serializer::new(String::new());
         write!(f, "?{}", query.extend_pairs(&self.params).finish())
+    }
+}
+
+impl maud::ToHtml for Location {
+    fn append_html_to(&self, output: &mut maud::Output) {
+        output.push(format_args!(".{self}"));
     }
 }
 

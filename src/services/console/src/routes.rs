@@ -13,13 +13,12 @@ use std::sync::Arc;
 use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::middleware::Next;
-use axum::response::{IntoResponse, Redirect, Response};
+use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get, post};
 use axum::{Extension, Router, middleware};
 use bytes::Bytes;
 use tailwater_security::same_secret;
 use tailwater_service::{ConnectionPermit, Peer, limit_key, reserve_memory};
-use tokio::time::Instant;
 
 use crate::context::{Console, Context};
 use crate::error::{ConsoleError, Result};
@@ -27,7 +26,7 @@ use crate::location::Location;
 use crate::records::{download, tail};
 use crate::session::Session;
 use crate::view::layout::{self, Page};
-use crate::{changes, guard, pages, sign_in, unsent};
+use crate::{changes, guard, oidc, pages, sign_in, unsent};
 
 /// Maximum size of a submitted form, and so of a produced record. Larger ones get status 413.
 const FORM_BYTES_MAX: usize = 256 << 10;
@@ -36,7 +35,7 @@ const FORM_BYTES_MAX: usize = 256 << 10;
 /// the memory of responses that clients have not read yet (`unsent`), and check the Host and Origin
 /// headers (`guard`).
 pub(crate) fn router(console: Arc<Console>) -> Router {
-    Router::new()
+    let routes = Router::new()
         .route(
             "/assets/console.css",
             asset(
@@ -56,6 +55,8 @@ pub(crate) fn router(console: Arc<Console>) -> Router {
             asset("image/svg+xml", include_str!("../assets/icon.svg")),
         )
         .route("/sign-in", get(sign_in::show).post(sign_in::submit))
+        .route(oidc::START_PATH, get(oidc::start))
+        .route(oidc::CALLBACK_PATH, get(oidc::callback))
         .route("/sign-out", post(submit))
         .route("/changes/{kind}", post(submit))
         .route("/query", get(show).post(submit))
@@ -71,23 +72,26 @@ pub(crate) fn router(console: Arc<Console>) -> Router {
             Arc::clone(&console),
             guard::check,
         ))
-        .with_state(console)
+        .with_state(Arc::clone(&console));
+
+    // A router's layers run after it has chosen a route, so changing the path takes an outer router.
+    Router::new()
+        .fallback_service(routes)
+        .layer(middleware::map_request_with_state(console, strip_base_path))
 }
 
 fn asset(content_type: &'static str, text: &'static str) -> MethodRouter<Arc<Console>> {
     get(move || std::future::ready(([(header::CONTENT_TYPE, content_type)], text)))
 }
 
-/// Returns the valid session that the request's cookie identifies, and marks it as used.
-fn session_of(console: &Console, headers: &HeaderMap) -> Option<Arc<Session>> {
-    let id = headers
-        .get_all(header::COOKIE)
-        .iter()
-        .flat_map(|line| line.as_bytes().split(|byte| *byte == b';'))
-        .filter_map(|cookie| str::from_utf8(cookie).ok()?.trim().split_once('='))
-        .find(|(name, _)| *name == console.cookie_name)
-        .map_or("", |(_, id)| id);
-    console.sessions.resume(id, Instant::now())
+/// Removes the base path from a request, unless the reverse proxy has already done so.
+async fn strip_base_path(State(console): State<Arc<Console>>, mut request: Request) -> Request {
+    if let Some(url) = &console.config.public_url
+        && let Some(uri) = url.strip_base_path(request.uri())
+    {
+        *request.uri_mut() = uri;
+    }
+    request
 }
 
 /// Counts a request's connection and its response as those of the signed-in user, or of the client's
@@ -99,7 +103,7 @@ async fn charge_user(
 ) -> Response {
     let extensions = request.extensions();
     let (Some(session), Some(Peer(client)), Some(permit)) = (
-        session_of(&console, request.headers()),
+        console.session_of(request.headers()),
         extensions.get::<Peer>(),
         extensions.get::<ConnectionPermit>(),
     ) else {
@@ -120,11 +124,11 @@ async fn charge_user(
 }
 
 /// Redirects to the sign-in page, which continues to `next` afterwards.
-fn to_sign_in(next: &Location) -> Response {
-    Redirect::to(&Location::new("/sign-in").with("next", next).to_string()).into_response()
+fn to_sign_in(console: &Console, next: &Location) -> Response {
+    console.redirect(Location::new("/sign-in").with("next", next))
 }
 
-/// Renders a page or its error. Ends the session if the broker no longer accepts its credentials.
+/// Renders a page or its error. Ends the session if its credentials are no longer valid.
 fn respond(
     console: &Console,
     session: &Arc<Session>,
@@ -135,7 +139,7 @@ fn respond(
         Ok(page) => layout::render(console, session, location, &page),
         Err(error) if error.is_authentication_failure() && console.requires_sign_in() => {
             console.sessions.end(session);
-            to_sign_in(location)
+            to_sign_in(console, location)
         }
         Err(error) => layout::render(console, session, location, &Page::of_error(&error)),
     }
@@ -153,8 +157,8 @@ async fn show(
     }
 
     let location = Location::of_uri(&uri);
-    let Some(session) = session_of(&console, &headers) else {
-        return to_sign_in(&location);
+    let Some(session) = console.session_of(&headers) else {
+        return to_sign_in(&console, &location);
     };
 
     if location.path == download::PATH {
@@ -196,8 +200,8 @@ async fn submit(
 
     // The page that the response belongs to, and that a user returns to after signing in.
     let mut home = Location::new("/");
-    let Some(session) = session_of(&console, &headers) else {
-        return to_sign_in(&home);
+    let Some(session) = console.session_of(&headers) else {
+        return to_sign_in(&console, &home);
     };
 
     // Check the CSRF token, then dispatch on the path.
@@ -233,7 +237,7 @@ async fn submit(
             .await
     } else if fields.path == "/confirm" {
         match changes::confirm(&console, &session, peer, &fields).await {
-            Ok(next) => return Redirect::to(&next.to_string()).into_response(),
+            Ok(next) => return console.redirect(next),
             Err(error) => Err(error),
         }
     } else {
@@ -256,13 +260,14 @@ fn sign_out(console: &Console, session: &Arc<Session>) -> Response {
     if console.requires_sign_in() {
         console.sessions.end(session);
     }
-    let cookie = format!("{}=; Path=/; Max-Age=0", console.cookie_name);
-    ([(header::SET_COOKIE, cookie)], Redirect::to("/sign-in")).into_response()
+    let response = oidc::sign_out(console, session).unwrap_or_else(|| console.redirect("/sign-in"));
+    let cookie = console.session_cookie.removal();
+    ([(header::SET_COOKIE, cookie)], response).into_response()
 }
 
 /// Starts a live tail, as a stream of server-sent events.
 async fn live_tail(State(console): State<Arc<Console>>, uri: Uri, headers: HeaderMap) -> Response {
-    let Some(session) = session_of(&console, &headers) else {
+    let Some(session) = console.session_of(&headers) else {
         return StatusCode::UNAUTHORIZED.into_response();
     };
     // Reject requests from other sites, which could otherwise use up the live tails.

@@ -24,7 +24,7 @@ use tailwater_settings::{Key, Settings, SettingsError, ValueError, keyword};
 use tailwater_terminal::version;
 
 use crate::keys::KEYS;
-use crate::{AdminDiscovery, AdminEndpoint, ConsoleConfig, serve};
+use crate::{AdminDiscovery, AdminEndpoint, ConsoleConfig, OidcConfig, PublicUrl, serve};
 
 /// The service `console`.
 #[derive(Debug)]
@@ -39,6 +39,11 @@ impl Service for ConsoleService {
         KEYS
     }
 
+    fn public_url(&self, settings: &Settings) -> Option<String> {
+        let url = settings.parse("console-url", str::parse::<PublicUrl>);
+        Some(url.ok()??.to_string())
+    }
+
     fn is_audited(&self) -> bool {
         // The console writes its sign-ins and changes to the process's log instead.
         false
@@ -46,7 +51,10 @@ impl Service for ConsoleService {
 
     fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, ValidationError> {
         let settings = context.settings;
+        let public_url = settings.parse("console-url", str::parse::<PublicUrl>)?;
         let own = ConsoleSettings {
+            oidc: OidcConfig::of(settings, public_url.as_ref())?,
+            public_url,
             // A playground (`serve --playground`) shows messages unless the user has turned that
             // off.
             shows_messages: settings.switch("console-messages")?
@@ -61,6 +69,14 @@ impl Service for ConsoleService {
         // Fail now on a truststore that the services process could not load.
         admin_endpoints(&own.admin)?;
         Ok(Some(serde_json::to_value(own)?))
+    }
+
+    fn check_mechanisms(
+        &self,
+        settings: &Settings,
+        mechanisms: &[String],
+    ) -> Result<(), SettingsError> {
+        OidcConfig::check_mechanisms(settings, mechanisms)
     }
 
     fn run(&self, context: RunContext) -> BoxFuture<io::Result<()>> {
@@ -99,6 +115,8 @@ impl Service for ConsoleService {
                 gateways: gateways.map_err(io::Error::other)?,
                 tls: context.service.tls,
                 host_names: context.service.host_names,
+                public_url: own.public_url,
+                oidc: own.oidc,
                 trusted_proxies: context.service.trusted_proxies,
                 shows_messages: own.shows_messages,
                 version: version(),
@@ -112,6 +130,8 @@ impl Service for ConsoleService {
 #[derive(Serialize, Deserialize)]
 struct ConsoleSettings {
     shows_messages: bool,
+    public_url: Option<PublicUrl>,
+    oidc: Option<OidcConfig>,
     /// The admin APIs in `console-admin`, or none if it is not set.
     admin: Vec<AdminApi>,
     /// The CAs that verify discovered admin APIs.

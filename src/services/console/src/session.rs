@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep};
 use crate::changes::Change;
 use crate::history::OffsetRate;
 use crate::lock;
+use crate::oidc::Grant;
 
 /// One permit for each Kafka client that sessions are using. The other services have their own, so
 /// that neither side can block the other.
@@ -34,7 +35,7 @@ const RECENT_MAX: usize = 16;
 const RECENT_AGE_MAX: Duration = Duration::from_mins(10);
 
 /// Returns an unguessable identifier.
-fn random_id() -> String {
+pub(crate) fn random_id() -> String {
     let bytes = tailwater_security::random_bytes::<16>();
     format!("{:032x}", u128::from_le_bytes(bytes))
 }
@@ -93,13 +94,15 @@ pub(crate) struct Identity {
 
 /// One signed-in browser, or all browsers if the broker requires no authentication.
 pub(crate) struct Session {
-    /// The name with which the user signed in.
+    /// The name with which the user signed in, or the owner of their bearer token.
     pub(crate) user: Option<String>,
     /// The name under which limits count this session: the user, or the owner of a delegation token.
     pub(crate) principal: String,
     /// Set if the user was an administrator at sign-in.
     pub(crate) administrator: Option<Administrator>,
-    pub(crate) credentials: Option<SaslCredentials>,
+    kafka: Mutex<KafkaAccess>,
+    /// The user's tokens, if they signed in through OpenID Connect.
+    pub(crate) grant: Option<Arc<Grant>>,
     pub(crate) csrf_token: String,
     /// The changes to the cluster that have been validated and await confirmation, by the ID in the
     /// confirmation form.
@@ -110,7 +113,21 @@ pub(crate) struct Session {
     has_ended: AtomicBool,
     /// The write rate of the topics that this user may describe.
     pub(crate) offset_rate: Mutex<OffsetRate>,
-    pub(crate) clients: Arc<ClientPool>,
+}
+
+/// A session's current credentials, and the clients that have authenticated with them.
+struct KafkaAccess {
+    credentials: Option<SaslCredentials>,
+    clients: Arc<ClientPool>,
+}
+
+impl KafkaAccess {
+    fn new(credentials: Option<SaslCredentials>) -> Self {
+        Self {
+            credentials,
+            clients: ClientPool::new(&CLIENTS_IN_USE),
+        }
+    }
 }
 
 impl Session {
@@ -122,14 +139,28 @@ impl Session {
             principal: user.as_deref().unwrap_or(ANONYMOUS).to_owned(),
             administrator: None,
             user,
-            credentials,
+            kafka: Mutex::new(KafkaAccess::new(credentials)),
+            grant: None,
             csrf_token: random_id(),
             planned: Recent::new(),
             notices: Recent::new(),
             has_ended: AtomicBool::new(false),
             offset_rate: Mutex::default(),
-            clients: ClientPool::new(&CLIENTS_IN_USE),
         }
+    }
+
+    pub(crate) fn credentials(&self) -> Option<SaslCredentials> {
+        lock(&self.kafka).credentials.clone()
+    }
+
+    pub(crate) fn clients(&self) -> Arc<ClientPool> {
+        Arc::clone(&lock(&self.kafka).clients)
+    }
+
+    /// Replaces the credentials with a renewed token. This also drops the idle clients, whose
+    /// connections the broker closes when the old token expires.
+    pub(crate) fn replace_credentials(&self, credentials: SaslCredentials) {
+        *lock(&self.kafka) = KafkaAccess::new(Some(credentials));
     }
 
     pub(crate) fn has_ended(&self) -> bool {
@@ -137,7 +168,7 @@ impl Session {
     }
 
     fn expire(&self, now: Instant) {
-        self.clients.expire(now);
+        self.clients().expire(now);
         self.planned.expire(now);
         self.notices.expire(now);
     }

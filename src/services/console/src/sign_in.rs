@@ -1,16 +1,19 @@
 //! The console's sign-in page. Users sign in with their Kafka credentials, which the broker checks.
 //!
 //! [`submit`] limits the rate of attempts, connects to the broker with the credentials, and on
-//! success starts a session and sets its cookie. The field `next` is the page to continue to.
+//! success starts a session and sets its cookie. The field `next` is the page to continue to. A
+//! sign-in through `oidc` shares the last two steps, [`identify`] and [`start_session`].
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::Extension;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
-use axum::response::{IntoResponse, Redirect, Response};
+use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use maud::html;
+use maud::{Html, html};
+use tailwater_client::SaslCredentials;
 use tailwater_security::escape;
 use tailwater_service::{
     Administrator, BEARER, ConnectionPermit, Peer, SignInSource, header_text, limit_key,
@@ -22,26 +25,60 @@ use crate::context::Console;
 use crate::error::{ConsoleError, Result};
 use crate::location::Location;
 use crate::session::{Identity, LIFETIME_MAX, Session};
-use crate::view::{form, layout};
+use crate::view::{form, layout, prose};
 
-pub(crate) async fn show(State(console): State<Arc<Console>>, uri: Uri) -> Response {
-    if console.requires_sign_in() {
-        page(&console, &Location::of_uri(&uri), StatusCode::OK, None)
-    } else {
-        Redirect::to("/").into_response()
+/// Shows the sign-in page, unless the browser already has a session.
+pub(crate) async fn show(
+    State(console): State<Arc<Console>>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Response {
+    let fields = Location::of_uri(&uri);
+    if console.session_of(&headers).is_some() {
+        return console.redirect(next_page(&fields));
     }
+    page(&console, &fields, StatusCode::OK, None)
 }
 
-/// Connects with a new session's credentials, and records whose they are.
-async fn identify(console: &Console, session: &mut Session) -> Result<()> {
+/// Checks a new session's credentials by connecting to the broker with them, and records whose they
+/// are.
+pub(crate) async fn identify(
+    console: &Console,
+    session: &mut Session,
+    address: IpAddr,
+) -> Result<()> {
+    let owner = limit_key(address).to_string();
+    let _checking = console.sign_ins.acquire(&owner, 1).await;
+
     let mut client = console.connect(session).await?;
     if let Some(owner) = client.token_owner() {
         owner.clone_into(&mut session.principal);
+
+        // The broker may take a bearer token's user from another claim than `sub`.
+        if matches!(session.credentials(), Some(SaslCredentials::OAuthBearer(_))) {
+            session.user = Some(owner.to_owned());
+        }
     }
     if Administrator::is_user_of(&mut client).await == Some(true) {
         session.administrator = Some(Administrator::new(&session.principal));
     }
     Ok(())
+}
+
+/// Starts an identified session. Returns the response that sets its cookie and continues to `next`.
+pub(crate) fn start_session(
+    console: &Console,
+    session: Session,
+    client: IpAddr,
+    next: &str,
+    is_https: bool,
+) -> Response {
+    let user = escape::one_line(session.user.as_deref().unwrap_or_default());
+    tracing::info!(user, %client, "console sign-in");
+
+    let id = console.sessions.start(session, Instant::now());
+    let cookie = console.session_cookie.set(&id, LIFETIME_MAX, is_https);
+    ([(header::SET_COOKIE, cookie)], console.redirect(next)).into_response()
 }
 
 /// Checks the submitted credentials with the broker, and starts a session if they are valid.
@@ -76,16 +113,11 @@ pub(crate) async fn submit(
         .count_as_failure(source, &user, Instant::now());
     drop(turn);
 
-    // Check the credentials by connecting to the broker with them.
     let mut session = Session::new(Some(Identity {
         user: user.clone(),
         credentials,
     }));
-    let _checking = console
-        .sign_ins
-        .acquire(&limit_key(client).to_string(), 1)
-        .await;
-    if let Err(error) = identify(&console, &mut session).await {
+    if let Err(error) = identify(&console, &mut session, client).await {
         let reason = escape::one_line(&error.to_string());
         tracing::warn!(user, %client, reason, "console sign-in failed");
         return if error.is_authentication_failure() {
@@ -105,26 +137,18 @@ pub(crate) async fn submit(
         };
     }
 
-    tracing::info!(user, %client, "console sign-in");
     console.sign_in_attempts.withdraw(source, &user);
-    let id = console.sessions.start(session, Instant::now());
 
     // Behind a proxy, only the Origin header tells whether the browser uses HTTPS.
     let is_https = header_text(&headers, header::ORIGIN).starts_with("https:");
-    let cookie = format!(
-        "{}={id}; Path=/; HttpOnly; SameSite=Lax; Max-Age={}{}",
-        console.cookie_name,
-        LIFETIME_MAX.as_secs(),
-        if is_https { "; Secure" } else { "" }
-    );
+    start_session(&console, session, client, next_page(&fields), is_https)
+}
 
-    // Ignore a `next` that leads to another site, which would be an open redirect.
+/// Returns the page to continue to. Ignores a `next` that leads to another site, which would be an
+/// open redirect.
+pub(crate) fn next_page(fields: &Location) -> &str {
     let next = fields.get("next").filter(|next| is_local_path(next));
-    (
-        [(header::SET_COOKIE, cookie)],
-        Redirect::to(next.unwrap_or("/")),
-    )
-        .into_response()
+    next.unwrap_or("/")
 }
 
 /// Returns whether a redirect to `path` stays on this site. Browsers read both `//host` and
@@ -141,7 +165,7 @@ fn identity(console: &Console, fields: &Location) -> Result<Identity> {
     let invalid = |message: &str| Err(ConsoleError::Invalid(message.to_owned()));
     let mechanism = fields.required("mechanism")?;
     if !console.mechanisms.contains(&mechanism) {
-        return invalid("The broker does not offer this mechanism.");
+        return invalid("The console does not offer this mechanism.");
     }
 
     let (user, secret) = match mechanism {
@@ -164,30 +188,53 @@ fn identity(console: &Console, fields: &Location) -> Result<Identity> {
     }
 }
 
-/// Renders the sign-in form, with the values in `fields` and an optional error.
-fn page(console: &Console, fields: &Location, status: StatusCode, error: Option<&str>) -> Response {
+/// Renders the sign-in page, with the values in `fields` and an optional error.
+pub(crate) fn page(
+    console: &Console,
+    fields: &Location,
+    status: StatusCode,
+    error: Option<&str>,
+) -> Response {
+    let next = next_page(fields);
+    let body = html! {
+        main.sign-in {
+            form.card method="post" action="./sign-in" {
+                (layout::brand())
+                h1 { "Sign in" }
+                @if let Some(error) = error { p.banner.bad role="alert" { (prose(error)) } }
+                @if let Some(provider) = &console.oidc {
+                    a.button.primary #oidc href=(provider.start_url(next)) autofocus { "Sign in with single sign-on" }
+                }
+                @if !console.mechanisms.is_empty() {
+                    (form::hidden("next", next))
+                    (credential_fields(console, fields))
+                }
+            }
+        }
+    };
+    layout::document(console, status, "Sign in", &body)
+}
+
+/// Renders the part of the form in which users enter their Kafka credentials.
+fn credential_fields(console: &Console, fields: &Location) -> Html {
+    let is_only_way = console.oidc.is_none();
     let mechanisms: Vec<_> = console
         .mechanisms
         .iter()
         .map(|name| (*name, *name))
         .collect();
-    let body = html! {
-        main.sign-in {
-            form.card method="post" action="/sign-in" {
-                (layout::brand())
-                h1 { "Sign in" }
-                p.muted { "Use your Kafka credentials. The broker decides what you may see and change." }
-                @if let Some(error) = error { p.banner.bad role="alert" { (error) } }
-                (form::hidden("next", fields.get("next").unwrap_or("/")))
-                (form::select("Mechanism", "mechanism", &mechanisms, fields.get("mechanism")))
-                label.password-field { span { "User" } input name="user" autocomplete="username" autofocus value=[fields.get("user")]; }
-                label.password-field { span { "Password" } input type="password" name="password" autocomplete="current-password"; }
-                label.token-field { span { "Bearer token" } input type="password" name="token" autocomplete="off"; }
-                button.primary { "Sign in" }
-            }
+    html! {
+        @if is_only_way {
+            p.muted { "Use your Kafka credentials. The broker decides what you may see and change." }
+        } @else {
+            p.muted.alternative { "Or use your Kafka credentials." }
         }
-    };
-    layout::document(status, "Sign in", &body)
+        (form::select("Mechanism", "mechanism", &mechanisms, fields.get("mechanism")))
+        label.password-field { span { "User" } input name="user" autocomplete="username" autofocus[is_only_way] value=[fields.get("user")]; }
+        label.password-field { span { "Password" } input type="password" name="password" autocomplete="current-password"; }
+        label.token-field { span { "Bearer token" } input type="password" name="token" autocomplete="off"; }
+        button.primary[is_only_way] { "Sign in" }
+    }
 }
 
 #[cfg(test)]

@@ -229,9 +229,10 @@ impl ServicesPlan {
         for (key, label, scheme, path) in listeners {
             let listener = bind(key, settings, context.is_playground)?;
             let address = listener.local_addr()?;
+            let public_url = service.public_url(settings).filter(|_| key == name);
             self.urls.push(ServiceLink {
                 name: label.to_owned(),
-                url: format!("{scheme}://{address}{path}"),
+                url: public_url.unwrap_or_else(|| format!("{scheme}://{address}{path}")),
             });
             self.handoff.listeners.insert(key.to_owned(), listener);
         }

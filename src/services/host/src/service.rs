@@ -15,7 +15,7 @@ use serde_json::Value;
 use tailwater_client::Config;
 use tailwater_schema::RegistryClient;
 use tailwater_service::ServiceConfig;
-use tailwater_settings::{Key, Settings};
+use tailwater_settings::{Key, Settings, SettingsError};
 use tokio::net::TcpListener;
 
 use crate::config::{Peers, ServiceUrl};
@@ -63,6 +63,12 @@ pub trait Service: Sync {
         ""
     }
 
+    /// Returns the URL at which users open the service, if the settings name one. The startup
+    /// banner shows it in place of the listener's address.
+    fn public_url(&self, _settings: &Settings) -> Option<String> {
+        None
+    }
+
     /// Returns whether the service writes to the services' audit log.
     fn is_audited(&self) -> bool {
         true
@@ -86,6 +92,18 @@ pub trait Service: Sync {
     /// A setting is invalid. The error is a message for the user.
     fn validate(&self, _context: &ValidationContext<'_>) -> Result<Option<Value>, ValidationError> {
         Ok(Some(Value::Null))
+    }
+
+    /// Checks that the settings work with the SASL mechanisms that the service may offer its users.
+    ///
+    /// # Errors
+    /// A setting needs another mechanism. The error is a message for the user.
+    fn check_mechanisms(
+        &self,
+        _settings: &Settings,
+        _mechanisms: &[String],
+    ) -> Result<(), SettingsError> {
+        Ok(())
     }
 
     /// Serves until [`RunContext::shutdown`] completes. An error ends the process, which the broker

@@ -68,6 +68,8 @@ pub(crate) fn validate(
     let settings = context.settings;
     let prefix = key_prefix(service);
     let mut endpoint = endpoint(service.name(), prefix, settings, security)?;
+    service.check_mechanisms(settings, &endpoint.sasl_mechanisms)?;
+
     // Load the certificate and, below, the credentials only as a check. A file that the child could
     // not load then fails the startup.
     endpoint.load_tls(prefix)?;

@@ -320,7 +320,7 @@ pub(crate) async fn plan(
     let details = change.details();
 
     let body = html! {
-        form.card.confirm #result method="post" action="/confirm" data-change {
+        form.card.confirm #result method="post" action="./confirm" data-change {
             h2 { (verb) " " (prose(&object)) "?" }
             @if let Some(warning) = change.warning() { p.banner.warning { (warning) } }
             @if let Some(preview) = preview { (preview) }

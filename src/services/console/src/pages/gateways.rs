@@ -39,7 +39,7 @@ async fn clients_of(
 ) -> std::result::Result<ClientList, ListError> {
     let mut gateway = gateway.clone();
     let path = format!("/clients?search={}", escape(search));
-    gateway.authorization = session.credentials.as_ref().and_then(authorization);
+    gateway.authorization = session.credentials().as_ref().and_then(authorization);
     gateway.timeout = Some(TIMEOUT);
 
     let called = WorkerPool::Calls.run(&session.principal, move |_| {
@@ -135,7 +135,7 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
     let body = html! {
         @for warning in &warnings { p.banner.warning { (visible(warning)) } }
         section.card {
-            form.search action="/gateways" {
+            form.search action="./gateways" {
                 input type="search" name="search" value=(search) placeholder="Filter by client ID or user" aria-label="Filter by client ID or user";
             }
             (gateway_table.render(&cx.location, gateway_rows))

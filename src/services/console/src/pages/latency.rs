@@ -198,7 +198,7 @@ async fn broker_page(cx: &Context) -> Result<Page> {
         .map(|admin| (admin.address(), admin.address()))
         .collect();
     Ok(Page::new("Latency", body).with_actions(html! {
-        form.inline action="/latency" data-submit-on-change {
+        form.inline action="./latency" data-submit-on-change {
             (form::hidden("last", &period.seconds.to_string()))
             (form::hidden("percentile", PERCENTILES[percentile_index].0))
             @if brokers.len() > 1 { (form::select("Broker", "broker", &brokers, location.get("broker"))) }

@@ -128,7 +128,7 @@ fn controls(cluster: &Cluster, location: &Location, has_search: bool) -> Html {
     }
     let input = |name: &str, placeholder: &str| html! { input name=(name) value=[location.get(name)] placeholder=(placeholder) autocomplete="off"; };
     html! {
-        form.card.controls action="/messages" {
+        form.card.controls action="./messages" {
             label { span { "Topic" } input name="topic" list="topics" value=[location.get("topic")] required autocomplete="off"; }
             datalist #topics { @for name in cluster.topics.keys().take(SUGGESTIONS_MAX) { option value=(&**name) {} } }
             label.narrow { span { "Partition" } (input("partition", "all")) }

@@ -163,7 +163,7 @@ fn page(session: &Session, fields: &Location, below: &Html) -> Page {
                    GROUP BY item";
     let policies = [("fail", "Fail the query"), ("skip", "Skip them")];
     let body = html! {
-        form.card.controls #query method="post" action="/query" {
+        form.card.controls #query method="post" action="./query" {
             (form::hidden("csrf", &session.csrf_token))
             label.wide {
                 span { "SQL" }
@@ -198,7 +198,7 @@ fn result(
             // A statement without rows, such as `CREATE MATERIALIZED VIEW`, returns only its name.
             QueryEvent::Command(tag) => {
                 return Ok(html! {
-                    p.banner.good { (tag) ": done. See " a href="/views" { "Views" } "." }
+                    p.banner.good { (tag) ": done. See " a href="./views" { "Views" } "." }
                     @for warning in &warnings { p.banner { "Warning: " (warning) "." } }
                 });
             }

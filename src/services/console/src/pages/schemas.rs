@@ -149,7 +149,7 @@ fn controls(shown: &SubjectVersion, base: Option<&SubjectVersion>, versions: &[i
     let version = shown.version;
     let base = base.unwrap_or(shown).version;
     html! {
-        form.card.controls action="/schema" {
+        form.card.controls action="./schema" {
             (form::hidden("subject", &shown.subject))
             (form::select("Version", "version", &options, Some(&version.to_string())))
             (form::select("Compared with", "base", &options, Some(&base.to_string())))

@@ -29,6 +29,7 @@ use crate::location::Location;
 use crate::session::Session;
 
 const STREAM_TIME_MAX: Duration = Duration::from_secs(45);
+const STREAM_TIME_MIN: Duration = Duration::from_secs(1);
 /// The pause before each poll, and the longer one after a poll without records.
 const POLL_PAUSE: Duration = Duration::from_millis(200);
 const IDLE_PAUSE: Duration = Duration::from_millis(500);
@@ -77,12 +78,19 @@ pub(crate) async fn start(
         );
     }
 
+    // The consumer keeps its token. End the stream well before that token expires, so that the
+    // browser reconnects and the session renews it.
+    let mut duration = STREAM_TIME_MAX;
+    if let Some(grant) = &session.grant {
+        duration = (grant.time_left() / 2).clamp(STREAM_TIME_MIN, STREAM_TIME_MAX);
+    }
+
     let tail = Tail {
         consumer,
         decoder: RecordDecoder::new(console.registry(session)),
         filter,
         session: Arc::clone(session),
-        ends: Instant::now() + STREAM_TIME_MAX,
+        ends: Instant::now() + duration,
         pause: POLL_PAUSE,
         polls: Arc::clone(&console.tail_polls),
         _permit: permit,
@@ -91,7 +99,9 @@ pub(crate) async fn start(
         let event = Box::pin(tail.next_event()).await?;
         Some((Ok::<_, Infallible>(event), tail))
     });
-    Ok(Sse::new(events).into_response())
+
+    // Without this header, nginx holds events back until its buffer is full.
+    Ok(([("x-accel-buffering", "no")], Sse::new(events)).into_response())
 }
 
 /// Reports an error as an event, because a script cannot read the body of a failed event stream.

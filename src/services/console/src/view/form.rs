@@ -49,7 +49,7 @@ pub(crate) fn select(
 pub(crate) fn dialog(session: &Session, kind: &str, title: &str, fields: &Html) -> Html {
     html! {
         dialog id=(kind) aria-label=(title) {
-            form method="post" action={ "/changes/" (kind) } data-change {
+            form method="post" action={ "./changes/" (kind) } data-change {
                 h2 { (title) }
                 (hidden("csrf", &session.csrf_token))
                 (fields)

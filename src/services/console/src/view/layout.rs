@@ -172,21 +172,27 @@ impl Page {
 }
 
 pub(crate) fn brand() -> Html {
-    html! { a.brand href="/" { img src="/assets/icon.svg" alt="" width="26" height="26"; "Tailwater" } }
+    html! { a.brand href="./" { img src="./assets/icon.svg" alt="" width="26" height="26"; "Tailwater" } }
 }
 
 /// Returns a complete HTML document as a response.
-pub(crate) fn document(status: StatusCode, title: &str, body: &Html) -> Response {
+pub(crate) fn document(
+    console: &Console,
+    status: StatusCode,
+    title: &str,
+    body: &Html,
+) -> Response {
     let document = html! {
         (DOCTYPE)
         html lang="en" {
             head {
                 meta charset="utf-8";
+                base href={ (console.base_path()) "/" };
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 title { (title) " · Tailwater" }
-                link rel="icon" href="/assets/icon.svg";
-                link rel="stylesheet" href="/assets/console.css";
-                script src="/assets/console.js" {}
+                link rel="icon" href="./assets/icon.svg";
+                link rel="stylesheet" href="./assets/console.css";
+                script src="./assets/console.js" {}
             }
             body { (body) }
         }
@@ -223,7 +229,7 @@ pub(crate) fn render(
                 header.heading {
                     h1 {
                         @if let Some(Section { label, paths, .. }) = section.filter(|section| section.label != title) {
-                            a href=(paths[0]) { (label) } span.muted { " / " }
+                            a href=(Location::new(paths[0])) { (label) } span.muted { " / " }
                         }
                         (title)
                     }
@@ -236,7 +242,7 @@ pub(crate) fn render(
         form #change method="post" data-change hidden { (form::hidden("csrf", &session.csrf_token)) }
         dialog #review aria-label="Confirm the change" {}
     };
-    document(page.status, title, &body)
+    document(console, page.status, title, &body)
 }
 
 /// Returns whether the console was started with what the section at `path` needs.
@@ -263,7 +269,7 @@ fn sidebar(console: &Console, session: &Session, current: Option<&str>) -> Html 
             (brand())
             nav aria-label="Main" {
                 @for Section { label, paths, icon } in sections {
-                    a href=(paths[0]) aria-current=[(Some(*label) == current).then_some("page")] {
+                    a href=(Location::new(paths[0])) aria-current=[(Some(*label) == current).then_some("page")] {
                         svg viewBox="0 0 22 22" aria-hidden="true" { path d=(icon) {} }
                         (label)
                     }
@@ -271,7 +277,7 @@ fn sidebar(console: &Console, session: &Session, current: Option<&str>) -> Html 
             }
             footer {
                 @if let Some(user) = &session.user {
-                    form.user method="post" action="/sign-out" {
+                    form.user method="post" action="./sign-out" {
                         (form::hidden("csrf", &session.csrf_token))
                         strong title=(user) { (user) }
                         button.link { "Sign out" }

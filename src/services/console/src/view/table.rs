@@ -209,7 +209,7 @@ impl Table<'_> {
 
         html! {
             @if is_searchable {
-                form.search action=(location.path) data-search=(self.id) {
+                form.search action=(Location::new(&location.path)) data-search=(self.id) {
                     @for (name, value) in &first_page.clone().without(&search_key).params { (form::hidden(name, value)) }
                     input type="search" name=(search_key) value=[search] placeholder="Search" aria-label="Search" autocomplete="off";
                 }
