@@ -87,6 +87,8 @@ console:
   enabled: false
   # Also serve it over HTTPS through the Service NAME-console. Needs SASL and TLS.
   service: false
+  # A Secret whose key client-secret is the console's secret at the OpenID Connect provider that `config` names.
+  oidcSecretName: ""
 
 # These run in every pod, on their usual ports of the bootstrap Service. Their other settings go in `config`.
 services:

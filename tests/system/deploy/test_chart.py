@@ -137,6 +137,15 @@ def test_only_changed_settings_restart_pods():
     assert pod({"config": {"num.partitions": 6}}) != default
 
 
+def test_console_gets_its_client_secret():
+    resources = render({"console": {"enabled": True, "oidcSecretName": "client"}})
+    settings = tomllib.loads(resources["ConfigMap", "tailwater"]["data"]["tailwater.toml"])
+    pod = resources["StatefulSet", "tailwater"]["spec"]["template"]["spec"]
+    (volume,) = [each["name"] for each in pod["volumes"] if each.get("secret", {}).get("secretName") == "client"]
+    (directory,) = [each["mountPath"] for each in pod["containers"][0]["volumeMounts"] if each["name"] == volume]
+    assert settings["console-oidc-client-secret"] == f"{directory}/client-secret"
+
+
 def test_hook_pods_get_no_traffic():
     resources = render(EVERY_OPTION)
     selector = resources["Service", "tailwater"]["spec"]["selector"]

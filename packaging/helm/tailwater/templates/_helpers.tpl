@@ -114,7 +114,7 @@ sasl.password=file:/etc/tailwater/secrets/admin-password
 {{- define "tailwater.mountedSecrets" -}}
 secrets: {{ include "tailwater.secretName" . | quote }}
 {{- with .Values }}
-{{- range $directory, $secret := dict "tls" .tls.secretName "encryption" .encryption.secretName "jobs" .services.jobSecretName "edge" .edge.secretName }}
+{{- range $directory, $secret := dict "tls" .tls.secretName "encryption" .encryption.secretName "jobs" .services.jobSecretName "edge" .edge.secretName "oidc" .console.oidcSecretName }}
 {{- if $secret }}
 {{ $directory }}: {{ quote $secret }}
 {{- end }}

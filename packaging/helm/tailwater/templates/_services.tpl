@@ -86,6 +86,9 @@ console-admin: {{ include "tailwater.adminUrls" . | quote }}
 {{- with include "tailwater.gatewayUrls" . }}
 console-gateways: {{ quote . }}
 {{- end }}
+{{- if .Values.console.oidcSecretName }}
+console-oidc-client-secret: /etc/tailwater/oidc/client-secret
+{{- end }}
 {{- if .Values.console.service }}
 console-tls-cert: /etc/tailwater/tls/tls.crt
 console-tls-key: /etc/tailwater/tls/tls.key
