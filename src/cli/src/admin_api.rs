@@ -119,7 +119,8 @@ impl AdminApiClient {
             }
             UNAUTHORIZED if header.is_none() => bail!(
                 "the admin API at {address} requires a token: set {TOKEN}=file:PATH. If both it and \
-                 the Kafka listener use TLS, the Kafka credentials in -F or --profile work too"
+                 the Kafka listener use TLS, the Kafka credentials in -F or --profile work too, \
+                 except for an address in {ADDRESS_VARIABLE}"
             ),
             UNAUTHORIZED | FORBIDDEN | GATEWAY_TIMEOUT => {
                 bail!("the admin API at {address} rejected the request: {reason}")
