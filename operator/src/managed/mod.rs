@@ -195,12 +195,22 @@ impl<K: Managed> Reconciler<K> {
         let was_applied = resource
             .status()
             .is_some_and(|status| status.applied_generation.is_some());
-        if was_applied
-            && has_finalizer(resource)
-            && let Some(deletion) = resource.deletion()
-            && let Some(cluster) = self.find_cluster(resource).await?
-            && self.older_rival(resource, &cluster).await?.is_none()
-        {
+        let Some(deletion) = resource
+            .deletion()
+            .filter(|_| was_applied && has_finalizer(resource))
+        else {
+            return Ok(());
+        };
+
+        let Some(cluster) = self.find_cluster(resource).await? else {
+            let message = "nothing was deleted in the cluster, which is gone or no longer has this \
+                           namespace in allowedNamespaces";
+            self.context
+                .report(resource, EventType::Warning, "Abandoned", message)
+                .await;
+            return Ok(());
+        };
+        if self.older_rival(resource, &cluster).await?.is_none() {
             deletion.run(&self.connect(&cluster).await?).await?;
         }
         Ok(())

@@ -297,6 +297,15 @@ impl Nodes {
                         listeners.push((id, listener, broker.addr));
                     }
                 }
+                // The other brokers have the same ACLs.
+                Err(error)
+                    if error
+                        .downcast_ref()
+                        .is_some_and(tailwater_client::Error::is_unauthorized) =>
+                {
+                    let needed = "finding the admin API needs describe-configs on the cluster";
+                    return Err(error.context(needed));
+                }
                 Err(error) => nodes.missing.push(format!("broker {id}: {error:#}")),
             }
         }

@@ -65,8 +65,8 @@ pub(crate) fn hint(error: &RegistryError) -> Option<&'static str> {
              --registry-url URL",
         ),
         RegistryError::Rejected { status: 401, .. } => Some(
-            "the registry requires your Kafka credentials, which are sent only if you name it \
-             with --registry-url URL or the client property schema.registry.url",
+            "check your Kafka credentials, and that you name the registry with --registry-url URL \
+             or the client property schema.registry.url, because they are sent only then",
         ),
         // 40401 is the registry API's code for a subject that does not exist.
         RegistryError::Rejected {

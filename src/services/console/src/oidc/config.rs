@@ -142,8 +142,9 @@ impl OidcConfig {
         }
 
         let reason = "the console presents each user's token to the brokers, so its Kafka listener \
-                      must have OAUTHBEARER in sasl.enabled.mechanisms, and must use TLS unless it \
-                      is on loopback. `tailwater services` also needs it in -X sasl.mechanism";
+                      must use SASL, as with --secure, must have OAUTHBEARER in \
+                      sasl.enabled.mechanisms, and must use TLS unless it is on loopback. \
+                      `tailwater services` also needs it in -X sasl.mechanism";
         Err(settings.reject(ISSUER_KEY, reason))
     }
 }

@@ -55,6 +55,10 @@ pub(crate) async fn serve(gateway: Arc<Gateway>, socket: Socket) {
 }
 
 /// What has become of an allowed command.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a box would cost an allocation per command"
+)]
 enum Admission {
     Execute(Command),
     /// The command is now part of the open transaction.
