@@ -211,7 +211,7 @@ class Scenario:
         uid = self.k8s.get(pod)["metadata"]["uid"]
         for change, reason in [
             ({"resourcess": {}}, "resourcess"),
-            ({"monitoring": {"serviceMonitor": {"enabled": True}}}, "Prometheus Operator"),
+            ({"monitoring": {"serviceMonitor": {"enabled": True, "userSecretName": "chosen"}}}, "Prometheus Operator"),
             ({"tolerations": [{"operator": "Sometimes"}]}, "Sometimes"),
             ({"clusterDomain": "invalid:9092,other.svc.cluster.local", "allowDowntime": True}, "pattern"),
             ({"existingSecret": "missing", "allowDowntime": True}, "no such Secret"),
