@@ -146,8 +146,10 @@ mod tests {
 
     #[test]
     fn only_a_change_of_the_queued_filters_is_a_new_version() {
+        type Subscriptions = &'static [(&'static str, u8)];
+
         #[rustfmt::skip]
-        let rows: [(&[(&str, u8)], u32, bool, bool); 7] = [
+        let rows: [(Subscriptions, u32, bool, bool); 7] = [
             // The subscriptions, the expiry, and whether the session has a queue and is new.
             (&[("a", 0), ("$share/g/a", 1)], 60, false, false),
             (&[("a", 1)],                    0,  false, false),
