@@ -39,6 +39,10 @@ DEBIAN_PACKAGES = {
     "ptp": ("containernetworking-plugins", "usr/lib/cni/ptp"),
     "runc": ("runc", "usr/sbin/runc"),
 }
+# Scripts for the browser, which need none of their packages' dependencies.
+NPM_PACKAGES = {
+    "mermaid": "13.0.0",
+}
 
 
 def run(*command, **options):
@@ -85,6 +89,19 @@ def from_debian(name):
             run("apt-get", "download", package, cwd=work)
             run("dpkg-deb", "--extract", *Path(work).glob("*.deb"), prefix)
     return path
+
+
+def npm_package(name):
+    """Returns the directory of a package in `NPM_PACKAGES`, downloading it if it is missing."""
+    version = NPM_PACKAGES[name]
+    directory = CACHE / f"{name}-{version}"
+    if not directory.exists():
+        CACHE.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=CACHE) as work:
+            archive = run("npm", "pack", "--silent", f"{name}@{version}", cwd=work).strip()
+            run("tar", "-xzf", archive, cwd=work)
+            Path(work, "package").rename(directory)
+    return directory
 
 
 if __name__ == "__main__":
