@@ -1,15 +1,20 @@
 """Runs the examples of README.md and of the tutorials, in the order of the book, against a playground broker.
 
-Each `$ ` line of a `console` block must exit with status 0 and print exactly the lines shown below it. An HTML
-comment on the line before a block changes that:
+Each `$ ` command of a `console` block must exit with status 0 and print exactly the lines shown below it. A command
+continues on the next line after a backslash. An HTML comment on the line before a block changes the checks:
 
   <!-- test: output varies -->   only the exit status, the presence of output and table headers are checked
-  <!-- test: cluster -->         the block runs against a new playground cluster, and `kill -9 PID` kills its node 1
+  <!-- test: fails -->           each command must exit with a status other than 0
+  <!-- test: repeat -->          each command is repeated until it passes its checks
+  <!-- test: cluster -->         this block and the rest of the page run against a new playground of three nodes,
+                                 and `kill -9 PID` kills its node 1
+  <!-- test: file, PATH -->      the block, in any language, is saved as that file
   <!-- test: skip, REASON -->    the block is not run
 
-Output that ends with the line `...` varies, and may have further tables. Any other code block is a failure. An `export`
-lasts until the end of its page, and so does a broker that is started with `&`. The ports of 127.0.0.1
-are replaced with free ones, and /tmp/tutorial with a temporary directory.
+The first four can be combined, as in `<!-- test: repeat; output varies -->`. Output that ends with the line `...`
+varies, and may have further tables. A `mermaid` block is ignored, and any other code block is a failure. An `export`
+lasts until the end of its page, and so does a broker that is started with `&`. The ports of 127.0.0.1 are replaced
+with free ones, and /tmp/tutorial with a temporary directory.
 """
 
 import collections
@@ -22,6 +27,7 @@ import shlex
 import signal
 import subprocess
 import sys
+import time
 import tty
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -39,6 +45,10 @@ from system.harness.waiting import wait_until
 BLOCK = re.compile(
     r"^(?:<!-- test: (?P<marker>[^\n]*) -->\n)? *```(?P<language>[^\n]*)\n(?P<body>.*?)^ *```$", re.M | re.S
 )
+# A command with its continuation lines, and the output that is shown below it.
+EXAMPLE = re.compile(r"^\$ (?P<command>(?:.*\\\n)*.*)\n(?P<output>(?:(?!\$ ).*\n)*)", re.M)
+MARKERS = {"output varies", "fails", "repeat", "cluster"}
+REPEAT_TIMEOUT_S = 60
 # A busy test machine must not cause fencing. A killed process is still noticed at once.
 LONG_SESSION = ["--set", "broker.session.timeout.ms=5000"]
 TABLE_HEADER = re.compile(r"[A-Z][A-Z0-9_]*( +[A-Z][A-Z0-9_]*)+")
@@ -88,79 +98,103 @@ def outline(lines):
     return ["(output)"] * bool(lines) + [" ".join(line.split()) for line in lines if TABLE_HEADER.fullmatch(line)]
 
 
-def check(command, shown, varies, environment):
+def check_once(command, shown, markers, environment):
     """Runs one command. Returns a description of the failure, or None."""
     try:
         status, printed = run(command, environment)
     except subprocess.TimeoutExpired:
         return "did not exit"
-    if status != 0:
+    if (status != 0) != ("fails" in markers):
         return "\n".join([f"exited with status {status}", *printed])
     if shown[-1:] == ["..."]:
         shown = outline(shown)
         printed = outline(printed)[: len(shown)]
-    elif varies:
+    elif "output varies" in markers:
         shown, printed = outline(shown), outline(printed)
     if shown != printed:
         return "\n".join(["the output differs", *difflib.unified_diff(shown, printed, "shown", "actual", lineterm="")])
     return None
 
 
-class Shell:
-    """The state that the examples of one page share: variables, and the brokers that run in the background."""
+def check(command, shown, markers, environment):
+    """Like `check_once`, but repeats a failing command if its block is marked with `repeat`."""
+    deadline = time.monotonic() + REPEAT_TIMEOUT_S
+    failure = check_once(command, shown, markers, environment)
+    while failure and "repeat" in markers and time.monotonic() < deadline:
+        time.sleep(0.2)
+        failure = check_once(command, shown, markers, environment)
+    return failure
 
-    def __init__(self, environment, started, cleanup):
-        self.environment = dict(environment)
+
+class Shell:
+    """The state that the examples of one page share: variables, ports, and the brokers that run in the background."""
+
+    def __init__(self, playground, started, cleanup):
+        self.environment = dict(playground.environment)
+        self.ports = collections.defaultdict(free_port, playground.ports)
         self.started = started
         self.cleanup = cleanup
+        # The command that kills node 1 of the page's playground cluster, if the page has one.
+        self.kill_command = None
 
     def serve(self, flags):
+        """Starts a broker that runs until the end of the page."""
         words = ["serve", "--disk-reserve", "64MiB", *flags, *LONG_SESSION]
-        return self.started(*words, environment=self.environment)
+        return self.cleanup.enter_context(self.started(*words, environment=self.environment))
 
-    def run_block(self, body, varies):
+    def start_cluster(self):
+        """Starts a playground of three nodes, whose ports replace 9092, 9094 and 9096 from now on."""
+        port = free_port(9)
+        flags = ["--playground", "--nodes", "3", "--listen", f"127.0.0.1:{port}", "--admin", f"127.0.0.1:{port + 6}"]
+        self.kill_command = self.serve(flags).shown(r"(kill -9 \d+)\s")
+        self.ports |= {9092: port, 9094: port + 2, 9096: port + 4}
+
+    def localize(self, text):
+        """Replaces the ports and the process ID that a page shows with those of this test."""
+        text = re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda found: str(self.ports[int(found[0])]), text)
+        if self.kill_command:
+            text = re.sub(r"kill -9 \d+", self.kill_command, text)
+        return text
+
+    def run_block(self, body, markers):
         """Yields each command of a block with its failure, or None."""
-        for example in re.split(r"^\$ ", body, flags=re.M)[1:]:
-            command, *shown = example.splitlines()
+        if "cluster" in markers:
+            self.start_cluster()
+
+        for example in EXAMPLE.finditer(self.localize(body)):
+            command = re.sub(r"\\\n *", "", example["command"])
             if variable := re.fullmatch(r"export (\w+)=(\S+)", command):
                 self.environment[variable[1]] = variable[2]
             elif background := re.fullmatch(r"tailwater serve (.*) &", command):
-                flags = shlex.split(Template(background[1]).substitute(self.environment))
-                broker = self.cleanup.enter_context(self.serve(flags))
+                broker = self.serve(shlex.split(Template(background[1]).substitute(self.environment)))
                 # Its data is temporary, and the last nodes of a cluster would wait for a controller before they stop.
                 self.cleanup.callback(broker.kill)
                 broker.shown(r"(.*)\n")
                 yield command, None
             else:
-                yield command, check(command, shown, varies, self.environment)
-
-    def run_cluster_block(self, body):
-        """Like `run_block`, against a playground of three nodes."""
-        port = free_port(9)
-        flags = ["--playground", "--nodes", "3", "--listen", f"127.0.0.1:{port}", "--admin", f"127.0.0.1:{port + 6}"]
-        with self.serve(flags) as cluster:
-            kill = cluster.shown(r"(kill -9 \d+)\s")
-            body = re.sub(r":(909[246])\b", lambda found: f":{port + int(found[1]) - 9092}", body)
-            yield from self.run_block(re.sub(r"kill -9 \d+", kill, body), False)
+                yield command, check(command, example["output"].splitlines(), markers, self.environment)
 
 
-def run_page(page, ports, shell):
+def run_page(page, shell):
     """Runs a page's examples in order. Yields a name and a failure (or None) for each command and each invalid block."""
     text = page.read_text().replace("/tmp/tutorial", f"{shell.environment['TMPDIR']}/tutorial")
     for block in BLOCK.finditer(text):
+        if block["language"] == "mermaid":
+            continue
+
         line = text.count("\n", 0, block.start()) + 1
         marker = block["marker"] or ""
+        markers = set(marker.split("; ")) - {""}
         if marker.startswith("skip, "):
             print(f"SKIP line {line}: {marker.removeprefix('skip, ')}", flush=True)
-        elif marker not in ("", "output varies", "cluster"):
+        elif marker.startswith("file, "):
+            Path(marker.removeprefix("file, ")).write_text(shell.localize(block["body"]))
+        elif not markers <= MARKERS:
             yield f"line {line}", f"unknown marker {marker!r}"
         elif block["language"] != "console" or not block["body"].startswith("$ "):
             yield f"line {line}", "not a console example, and not marked with <!-- test: skip, REASON -->"
-        elif marker == "cluster":
-            yield from shell.run_cluster_block(block["body"])
         else:
-            body = re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda found: str(ports[int(found[0])]), block["body"])
-            yield from shell.run_block(body, marker == "output varies")
+            yield from shell.run_block(block["body"], markers)
 
 
 @pytest.fixture(scope="module")
@@ -217,8 +251,7 @@ def test_the_book_lists_tutorials():
 
 @pytest.mark.parametrize("page", ["README.md", *(f"docs/{tutorial}" for tutorial in TUTORIALS)])
 def test_examples_print_what_the_page_shows(playground, started, cleanup, report, page):
-    ports = collections.defaultdict(free_port, playground.ports)
-    results = run_page(ROOT / page, ports, Shell(playground.environment, started, cleanup))
+    results = run_page(ROOT / page, Shell(playground, started, cleanup))
     count = 0
     for name, failure in results:
         report(name, failure is None, failure)
