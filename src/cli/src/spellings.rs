@@ -11,7 +11,7 @@ use std::ffi::OsString;
 use clap::Command;
 
 /// The flags that may precede a subcommand, besides `--no-color`. Each takes a value.
-const SHARED_FLAGS: [&str; 12] = [
+const SHARED_FLAGS: [&str; 13] = [
     "-b",
     "--bootstrap",
     "--bootstrap-server",
@@ -21,6 +21,7 @@ const SHARED_FLAGS: [&str; 12] = [
     "--command-config",
     "-X",
     "--command-property",
+    "-P",
     "--profile",
     "--admin",
     "--format",

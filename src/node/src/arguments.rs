@@ -40,7 +40,14 @@ pub fn augment(root: Command, service_keys: &'static [Key]) -> Command {
 
 /// Adds the flags of a command that runs a broker: its settings and `--secure`.
 pub fn with_serve_flags(command: Command, service_keys: &'static [Key]) -> Command {
-    CommandLine::augment(command, service_keys).arg(secure())
+    // Add `-c` only here, because it is a topic's configuration in `tune`.
+    let add_short_alias = |flag: Arg| match flag.get_id().as_str() {
+        "config" => flag.short_alias('c'),
+        _ => flag,
+    };
+    CommandLine::augment(command, service_keys)
+        .mut_args(add_short_alias)
+        .arg(secure())
 }
 
 /// Runs the command `name`. Returns `None` if the caller must run the command itself, which is the

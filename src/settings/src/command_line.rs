@@ -47,6 +47,9 @@ const HEADINGS: [(&str, &[&str]); 12] = [
     ("Edge", &["edge"]),
 ];
 
+/// The names that other brokers have for a key's flag. They are accepted, but the help omits them.
+const OTHER_SPELLINGS: [(&str, &str); 2] = [("listen", "listen-addr"), ("admin", "http-addr")];
+
 fn heading(key_name: &str) -> Option<&'static str> {
     // A whole name takes precedence over a first word.
     let find = |word: &str| HEADINGS.iter().find(|(_, words)| words.contains(&word));
@@ -141,8 +144,10 @@ impl Key {
             Some(default) => format!("{} [default: {default}]", self.doc),
             None => self.doc.to_owned(),
         };
+        let other_spelling = OTHER_SPELLINGS.iter().find(|(key, _)| *key == self.name);
         let flag = Arg::new(self.name)
             .long(self.name)
+            .aliases(other_spelling.map(|(_, spelling)| *spelling))
             .visible_aliases((self.name == "shards").then_some("shard-count"))
             .value_name(self.shape)
             .help_heading(heading(self.name))

@@ -97,7 +97,7 @@ pub struct Target {
     #[arg(short = 'X', long = "command-property", aliases = ["consumer-property", "producer-property"], global = true, value_name = "KEY=VALUE")]
     setting: Vec<String>,
     /// Connection profile to use
-    #[arg(long, global = true, value_name = "NAME")]
+    #[arg(long, short_alias = 'P', global = true, value_name = "NAME")]
     profile: Option<String>,
     /// See [`Self::with_default_timeout`].
     #[arg(skip)]
