@@ -1,5 +1,5 @@
 # nfpm configuration for the .deb and .rpm packages. packaging/build sets the variables.
-name: tailwater
+name: ${NAME}
 arch: ${ARCH}
 version: ${VERSION}
 release: "1"
@@ -8,7 +8,7 @@ priority: optional
 maintainer: Tailwater <packages@tailwater.invalid>
 license: Apache-2.0
 description: |
-  Kafka-compatible broker with predictable tail latency
+  Kafka-compatible broker with predictable tail latency (${EDITION} edition)
   A single process with one pinned thread per core, using io_uring and direct I/O.
   Works with stock Kafka clients. Every acknowledged record is on stable storage.
 umask: 0o022
@@ -24,6 +24,8 @@ contents:
 scripts:
   postinstall: packaging/after-install.sh
   preremove: packaging/before-remove.sh
+
+conflicts: ["${OTHER_NAME}"]
 
 # For connections to a cloud bucket.
 recommends:
@@ -42,5 +44,4 @@ overrides:
       - libgcc_s.so.1()(64bit)
       - systemd
 rpm:
-  summary: Kafka-compatible broker with predictable tail latency
   buildhost: localhost

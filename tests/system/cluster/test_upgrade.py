@@ -1,15 +1,19 @@
 """A rolling upgrade, which tests the promises of docs/stability.md under load.
 
-There is no earlier release yet, so both releases are the current build. The new one is a node with
-`NEW_RELEASE`, which supports one more level of the metadata format.
+The old release is the build of tests/old-release. The new one is the current build with `NEW_RELEASE`,
+so that it supports one more level of the metadata format even if no format has changed since.
 """
 
+import functools
 import hashlib
+import subprocess
 
 import pytest
 
+from system import TESTS
 from system.cluster import faults, replicas
 from system.cluster.workload import EVENTS, PARTITIONS, Workload
+from system.harness.cli import BINARY
 from system.harness.cluster import NamespaceCluster
 from system.links import commands
 
@@ -54,8 +58,14 @@ class Mirror:
         self.cluster.wait("the link reports no lag", lambda: commands.status(self.cluster).get("lag") == 0)
 
 
+@functools.cache
+def old_binary():
+    return subprocess.check_output([TESTS / "old-release"], text=True).strip()
+
+
 def install(node, is_new):
     """Chooses the release that the node runs from its next startup."""
+    node.binary = BINARY if is_new else old_binary()
     node.flags = [flag for flag in node.flags if flag != NEW_RELEASE]
     if is_new:
         node.flags.append(NEW_RELEASE)
@@ -65,6 +75,10 @@ class Upgrade:
     """A cluster of the old release, with a diskless topic, a link and clients."""
 
     def __init__(self, cluster, source):
+        class OldNode(cluster.node_class):
+            binary = old_binary()
+
+        cluster.node_class = OldNode
         self.cluster = cluster.configure(SETTINGS)
         bucket = cluster.work / "bucket"
         bucket.mkdir()

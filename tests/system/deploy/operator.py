@@ -32,7 +32,7 @@ class Operator:
 
     def __init__(self, k8s):
         self.k8s = k8s
-        k8s.build_image(os.environ["OPERATOR_BIN"], "test", "--operator")
+        k8s.build_image(os.environ["OPERATOR_BIN"], "test", "--name=tailwater-operator")
         labels = {"pod-security.kubernetes.io/enforce": "restricted"}
         k8s.create("/api/v1/namespaces", {"metadata": {"name": OPERATOR_NAMESPACE, "labels": labels}})
 
