@@ -7,7 +7,7 @@ continues on the next line after a backslash. An HTML comment on the line before
   <!-- test: fails -->           each command must exit with a status other than 0
   <!-- test: repeat -->          each command is repeated until it passes its checks
   <!-- test: cluster -->         this block and the rest of the page run against a new playground of three nodes,
-                                 and `kill -9 PID` kills its node 1
+                                 where `kill -9 PID` kills node 1 and `kill -USR1 PID` restarts it
   <!-- test: file, PATH -->      the block, in any language, is saved as that file
   <!-- test: skip, REASON -->    the block is not run
 
@@ -134,8 +134,8 @@ class Shell:
         self.ports = collections.defaultdict(free_port, playground.ports)
         self.started = started
         self.cleanup = cleanup
-        # The command that kills node 1 of the page's playground cluster, if the page has one.
-        self.kill_command = None
+        # The `kill` commands from the banner of the page's playground cluster, by signal.
+        self.kill_commands = {}
 
     def serve(self, flags):
         """Starts a broker that runs until the end of the page."""
@@ -146,14 +146,15 @@ class Shell:
         """Starts a playground of three nodes, whose ports replace 9092, 9094 and 9096 from now on."""
         port = free_port(9)
         flags = ["--playground", "--nodes", "3", "--listen", f"127.0.0.1:{port}", "--admin", f"127.0.0.1:{port + 6}"]
-        self.kill_command = self.serve(flags).shown(r"(kill -9 \d+)\s")
+        cluster = self.serve(flags)
+        self.kill_commands = {name: cluster.shown(rf"(kill -{name} \d+)\s") for name in ("9", "USR1")}
         self.ports |= {9092: port, 9094: port + 2, 9096: port + 4}
 
     def localize(self, text):
-        """Replaces the ports and the process ID that a page shows with those of this test."""
+        """Replaces the ports and the process IDs that a page shows with those of this test."""
         text = re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda found: str(self.ports[int(found[0])]), text)
-        if self.kill_command:
-            text = re.sub(r"kill -9 \d+", self.kill_command, text)
+        for name, command in self.kill_commands.items():
+            text = re.sub(rf"kill -{name} \d+", command, text)
         return text
 
     def run_block(self, body, markers):
