@@ -166,5 +166,5 @@ fn every_mutant_has_a_test_and_is_counted_in_the_documentation() {
     let untested: Vec<_> = untested.filter(|name| !words.contains(&**name)).collect();
     assert!(untested.is_empty(), "no test names {untested:?}");
     let count = format!("lists {} deliberate bugs", Mutant::ALL.len());
-    assert!(include_str!("../../../docs/guarantees.md").contains(&count));
+    assert!(include_str!("../../../docs/testing.md").contains(&count));
 }
