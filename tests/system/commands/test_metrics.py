@@ -218,7 +218,7 @@ def three_nodes(new):
 
 def check_documented(scrapes):
     """Every exported metric is on the page with its type and labels, and every metric on the page has a sample."""
-    rows = re.findall(r"(?m)^\| `(\w+)` \| (\w+) \|([^|]*)\|[^|]+\|[^|]+\|$", PAGE.read_text())
+    rows = re.findall(r"(?m)^\| `(\w+)` \| (\w+) \|([^|]*)\|[^|]+\|$", PAGE.read_text())
     documented = {name: (kind, sorted(re.findall(r"\w+", labels))) for name, kind, labels in rows}
     exported = {}
     for scrape in scrapes:
