@@ -108,5 +108,7 @@ pub(super) fn with_groups(root: Command) -> Command {
     }
 
     template += &format!("\n{header}Options:{header:#}\n{{options}}\n\n");
-    root.help_template(template + "Run `tailwater COMMAND --help` for a command's flags.")
+    root.help_template(
+        template + "Run `tailwater COMMAND --help` for a command's flags and examples.",
+    )
 }

@@ -5,6 +5,7 @@
 //! commands belong to the *edition*: the module `tools` or `no_tools`, depending on the `tools`
 //! feature. Both modules provide the functions `augment`, `parse` and `run`.
 
+mod examples;
 mod help;
 #[cfg(not(feature = "tools"))]
 mod no_tools;
@@ -90,7 +91,7 @@ fn command() -> Command {
     // Add the subcommands before building the help, which lists them.
     let root = arguments::augment(root, service_keys());
     let root = edition::augment(root);
-    help::with_groups(root)
+    help::with_groups(examples::attach(root))
 }
 
 /// Prints the error of a command, if any, and returns the exit code. Exit code 1 means that the

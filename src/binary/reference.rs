@@ -167,8 +167,12 @@ fn section(command: &Command, parent: &Command, shared: &SharedFlags<'_>) -> Str
     if command.has_subcommands() && has_global_flags {
         text += "\nIts subcommands take its connection and output flags too.\n";
     }
-    if let Some(notes) = command.get_after_long_help().or(command.get_after_help()) {
-        text += &format!("\n```text\n{notes}\n```\n");
+
+    // Skip the examples of a command that only groups others, because they are its subcommands'.
+    if !command.is_subcommand_required_set()
+        && let Some(examples) = command.get_after_help()
+    {
+        text += &format!("\n```text\n{examples}\n```\n");
     }
 
     for subcommand in command.get_subcommands() {
