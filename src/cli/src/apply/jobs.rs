@@ -60,21 +60,54 @@ pub(super) fn parse(
     directory: Option<&Path>,
     problems: &mut Vec<Problem>,
 ) -> Vec<JobSpec> {
-    let parse_entry = |name: &str, mut settings| {
-        resolve_paths(&mut settings, directory)?;
-        anyhow::Ok(JobSpec::from_settings(kind, name, settings)?)
-    };
     let mut specs = Vec::new();
-    for (name, settings) in entries {
-        match parse_entry(&name, settings) {
-            Ok(spec) => specs.push(spec),
-            Err(error) => problems.push(Problem::new(
-                &[kind.plural(), &name],
-                format!("{kind} {name}: {error:#}"),
-            )),
+    for (name, mut settings) in entries {
+        let path = [kind.plural(), &name];
+        if let Err(error) = resolve_paths(&mut settings, directory) {
+            problems.push(Problem::new(&path, format!("{kind} {name}: {error:#}")));
+            continue;
         }
+
+        let error = match JobSpec::from_settings(kind, &name, settings.clone()) {
+            Ok(spec) => {
+                specs.push(spec);
+                continue;
+            }
+            Err(error) => error.to_string(),
+        };
+
+        // Point to the line of the invalid setting, and name its key unless the error does.
+        let mut problem = Problem::new(&path, format!("{kind} {name}: {error}"));
+        if let Some(key) = key_of_error(kind, &name, settings, &error) {
+            if !error.contains(&format!("in `{key}`")) && !error.contains("unknown field") {
+                problem.message = format!("{kind} {name}: in `{key}`: {error}");
+            }
+            problem.path.push(key);
+        }
+        problems.push(problem);
     }
     specs
+}
+
+/// Returns the key of the setting that causes `error`, unless the error is about the job as a
+/// whole, such as a missing key.
+///
+/// The parser does not report where an error is, because a [`JobSpec`] has a flattened field. So
+/// this function looks for the setting that causes the same error when it is parsed alone.
+fn key_of_error(kind: JobKind, name: &str, settings: JobSettings, error: &str) -> Option<String> {
+    let causes_error = |settings| {
+        JobSpec::from_settings(kind, name, settings).is_err_and(|other| other.to_string() == error)
+    };
+    if causes_error(JobSettings::new()) {
+        return None;
+    }
+
+    for (key, value) in settings {
+        if causes_error(JobSettings::from([(key.clone(), value)])) {
+            return Some(key);
+        }
+    }
+    None
 }
 
 /// Adds the changes that make the jobs of one kind match `specs`. Deletions come first in the plan,

@@ -338,3 +338,47 @@ fn print_outcome(change: &Change, outcome: ChangeOutcome) {
         ChangeOutcome::NotApplied => notice!("not applied: {change}"),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_name_the_key_of_a_wrongly_typed_value() {
+        for (text, expected) in [
+            (
+                "sinks:\n  a:\n    delta: /d\n    topic: 5",
+                "f:4: sink a: in `topic`: invalid type: integer `5`",
+            ),
+            (
+                "sinks:\n  a:\n    topic: t\n    compact: maybe\n    delta: /d",
+                "f:4: sink a: in `compact`: invalid type: string",
+            ),
+            (
+                "transforms:\n  a:\n    input: t\n    tasks: many",
+                "f:4: transform a: in `tasks`: invalid type: string",
+            ),
+            (
+                "indexes:\n  a:\n    topic: t\n    vectors.model: [m]",
+                "f:4: index a: in `vectors.model`: invalid type: sequence",
+            ),
+            (
+                "pipelines:\n  a:\n    source: {topics: 5}",
+                "f:3: pipeline a: in `source`: invalid type: integer",
+            ),
+            (
+                "sinks:\n  a:\n    topic: t\n    detla: /d",
+                "f:4: sink a: unknown field `detla`",
+            ),
+            (
+                "pipelines:\n  a:\n    steps: []",
+                "f:2: pipeline a: missing field `source`",
+            ),
+            ("users: {a: {password: 1234}}", "user a: in `password`"),
+            ("users: {a: {iterations: x}}", "user a: in `iterations`"),
+        ] {
+            let Usage(message) = validate("f", text.to_owned()).unwrap_err();
+            assert!(message.contains(expected), "{message}");
+        }
+    }
+}

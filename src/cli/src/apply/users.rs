@@ -92,7 +92,14 @@ pub(super) fn parse(
 }
 
 fn parse_entry(name: &str, entry: Value, origin: Origin<'_>) -> anyhow::Result<Option<UserSpec>> {
-    // Replace the parser's error, which would quote a misplaced password.
+    // Replace the parser's errors, which would quote a misplaced password.
+    let value_of = |key: &str| entry.get(key).filter(|value| !value.is_null());
+    if value_of("password").is_some_and(|value| !value.is_string()) {
+        bail!("in `password`: expected env:NAME or file:PATH");
+    }
+    if value_of("iterations").is_some_and(|value| !value.is_i64()) {
+        bail!("in `iterations`: expected an integer");
+    }
     let UserEntry {
         password,
         iterations,
