@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use tailwater_client::security::QuotaKey;
 use tailwater_client::{QuotaEntity, block_on};
-use tailwater_terminal::table::Column;
+use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{Usage, notice};
 
 use crate::output::ClusterArgs;
@@ -51,11 +51,24 @@ const NAMES: [(&str, QuotaKey, &str); 5] = [
     ("connections", QuotaKey::Connection, "connections/s"),
 ];
 
+/// The units in which a table shows a data rate, largest first, with their sizes in bytes.
+const RATE_UNITS: [(&str, f64); 6] = [
+    ("GiB/s", (1 << 30) as f64),
+    ("GB/s", 1e9),
+    ("MiB/s", (1 << 20) as f64),
+    ("MB/s", 1e6),
+    ("KiB/s", (1 << 10) as f64),
+    ("kB/s", 1e3),
+];
+
 const COLUMNS: [Column; 5] = [
     Column("entity", "user, client ID or IP address"),
     Column("quota", "quota type"),
     Column("value", "the limit"),
-    Column("unit", "unit of the limit"),
+    Column(
+        "unit",
+        "unit of the limit; in JSON, a data rate is always in bytes/s",
+    ),
     Column("kafka_name", "Kafka's name for the quota"),
 ];
 
@@ -109,6 +122,34 @@ fn unit(kafka_name: &str) -> Option<&'static str> {
     known.map(|(.., unit)| *unit)
 }
 
+/// Returns the row of [`COLUMNS`] for one quota. A table shows a data rate in the largest unit that
+/// needs no rounding, such as 10 MB/s.
+fn row(entity: &QuotaEntity, kafka_name: &str, mut value: f64, is_table: bool) -> Row {
+    let mut unit = unit(kafka_name);
+    if is_table
+        && unit == Some("bytes/s")
+        && let Some((name, size)) = RATE_UNITS.iter().find(|(_, size)| value % size == 0.0)
+    {
+        value /= size;
+        unit = Some(name);
+    }
+
+    // Print a whole number without `.0`.
+    let whole_value = value as i64;
+    let value = if whole_value as f64 == value {
+        json!(whole_value)
+    } else {
+        json!(value)
+    };
+    vec![
+        json!(format_entity(entity)),
+        json!(short_name(kafka_name)),
+        value,
+        json!(unit),
+        json!(kafka_name),
+    ]
+}
+
 impl Set {
     fn entity(&self) -> Result<QuotaEntity, Usage> {
         let flags = [
@@ -158,16 +199,11 @@ impl Quotas {
                 })
             }
             Quotas::List { cluster_args } => cluster_args.show(&COLUMNS, |client| {
+                let is_table = !cluster_args.has_non_default_format();
                 let mut rows = Vec::new();
                 for (entity, quotas) in block_on(client.quotas())? {
                     for (name, value) in quotas {
-                        rows.push(vec![
-                            json!(format_entity(&entity)),
-                            json!(short_name(&name)),
-                            json!(value),
-                            json!(unit(&name)),
-                            json!(name),
-                        ]);
+                        rows.push(row(&entity, &name, value, is_table));
                     }
                 }
                 Ok(rows)
@@ -179,6 +215,42 @@ impl Quotas {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_table_scales_data_rates() {
+        for (name, value, is_table, expected) in [
+            ("producer_byte_rate", 10e6, true, json!([10, "MB/s"])),
+            (
+                "consumer_byte_rate",
+                52_428_800.0,
+                true,
+                json!([50, "MiB/s"]),
+            ),
+            ("producer_byte_rate", 1.5e6, true, json!([1500, "kB/s"])),
+            ("producer_byte_rate", 1001.0, true, json!([1001, "bytes/s"])),
+            (
+                "producer_byte_rate",
+                10e6,
+                false,
+                json!([10_000_000, "bytes/s"]),
+            ),
+            (
+                "request_percentage",
+                1000.0,
+                true,
+                json!([1000, "% of one CPU"]),
+            ),
+            (
+                "request_percentage",
+                0.5,
+                true,
+                json!([0.5, "% of one CPU"]),
+            ),
+        ] {
+            let row = row(&QuotaEntity::default(), name, value, is_table);
+            assert_eq!(json!(row[2..4]), expected);
+        }
+    }
 
     #[test]
     fn parses_quota_names_and_values() {
