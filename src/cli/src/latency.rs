@@ -326,12 +326,10 @@ impl Latency {
         let Some((node, slowest)) =
             percentiles.max_by_key(|(_, entry)| entry["upper_bound_ns"].as_u64())
         else {
+            self.print_no_requests(api_name)?;
             // The requests may be stuck, or their clients throttled.
             diagnose_nodes_without_requests();
-            if selection.is_empty() {
-                anyhow::bail!("no {api_name} requests in this period");
-            }
-            anyhow::bail!("no Produce requests of this topic or client during the measurement");
+            return Ok(());
         };
 
         if responses.len() > 1 {
@@ -359,6 +357,23 @@ impl Latency {
         // A node that only follows has no such requests, but knows why it is slow.
         if waits_for_followers {
             diagnose_nodes_without_requests();
+        }
+        Ok(())
+    }
+
+    /// Reports that there were no requests to measure, which is normal on an idle cluster. The JSON
+    /// formats print an empty list of stages.
+    fn print_no_requests(&self, api_name: &str) -> anyhow::Result<()> {
+        if self.topic.is_some() || self.client.is_some() {
+            notice!("no Produce requests of this topic or client during the measurement");
+        } else if let Some(last) = &self.last {
+            notice!("no {api_name} requests in the last {} s", seconds(last)?);
+        } else {
+            notice!("no {api_name} requests since startup");
+        }
+
+        if self.output.is_non_default() {
+            self.output.print(&STAGES, Vec::new())?;
         }
         Ok(())
     }

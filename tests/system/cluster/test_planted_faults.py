@@ -338,7 +338,7 @@ def test_topic_and_client_can_be_selected(site):
     cli = site.cluster.cli
     stages = cli.rows("latency", "--topic", TOPIC, "--client", "diff", says=r"\d+ requests in the last 5 s")
     assert "wal_write" in {row["stage"] for row in stages}
-    cli.run("latency", "--client", "another one", status=1, says="no Produce requests of this topic or client")
+    cli.run("latency", "--client", "another one", says="no Produce requests of this topic or client")
     assert cli.rows("latency", "--slow", "--topic", TOPIC) and not cli.rows("latency", "--slow", "--topic", "other")
 
 

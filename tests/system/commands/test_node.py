@@ -100,6 +100,13 @@ def test_check_disk_is_critical_at_the_reserve(own_broker):
     cli.run("check", "disk", "--crit", "nan", status=3, says="expected a number")
 
 
+def test_latency_of_an_idle_broker_is_not_an_error(own_broker):
+    cli = own_broker.start().cli
+    admin = ["--admin", own_broker.node.admin]
+    assert cli.text("latency", *admin, says="no Produce requests since startup") == ""
+    assert cli.rows("latency", "--last", "1m", *admin, says="no Produce requests in the last 60 s") == []
+
+
 def test_log_levels(started):
     """`--log-level` sets the levels at startup, and a typo does not silence the log."""
     for text, root in [("tailwater_storage=debug", "warn"), ("error,tailwater_storage=debug", "error")]:
