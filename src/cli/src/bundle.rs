@@ -4,13 +4,15 @@
 //! protocol. A bundle is most needed when the cluster is unhealthy, so a part that cannot be
 //! collected is listed under `missing`, and the other parts are still written.
 
+use std::collections::BTreeMap;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::path::PathBuf;
 
 use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::{Map, Value, json};
-use tailwater_client::{ConfigResource, ConfigSource, block_on};
+use tailwater_client::{ConfigResource, ConfigSource, Error, block_on};
+use tailwater_metadata::error_code::SASL_AUTHENTICATION_FAILED;
 use tailwater_settings::client::BlockingClient;
 use tailwater_settings::secrets::redact;
 use tailwater_terminal::{Progress, Usage, notice};
@@ -39,6 +41,7 @@ pub(crate) struct Bundle {
 #[derive(Default)]
 struct Parts {
     values: Map<String, Value>,
+    /// The missing parts, each as `PART: REASON`.
     missing: Vec<String>,
 }
 
@@ -49,7 +52,7 @@ impl Parts {
             Ok(value) => {
                 self.values.insert(name.to_owned(), value);
             }
-            Err(error) => self.missing.push(format!("{name}: {error:#}")),
+            Err(error) => self.missing.push(format!("{name}: {}", describe(&error))),
         }
     }
 
@@ -77,6 +80,28 @@ impl Parts {
         }
         parts
     }
+}
+
+/// Describes why a part is missing. If the brokers have rejected the credentials, the description
+/// quotes only one broker, and the same one for every part.
+fn describe(error: &anyhow::Error) -> String {
+    let attempts = error.downcast_ref().into_iter().flat_map(Error::attempts);
+    let rejections = attempts.filter(|attempt| attempt.code() == Some(SASL_AUTHENTICATION_FAILED));
+    let rejection = rejections.map(Error::to_string).min();
+    rejection.unwrap_or_else(|| format!("{error:#}"))
+}
+
+/// Joins the missing parts that have the same reason into one line: `quorum, groups: REASON`.
+fn group_by_reason(missing: &[String]) -> Vec<String> {
+    let mut parts_by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for entry in missing {
+        let (part, reason) = entry.split_once(": ").unwrap_or(("nodes", entry));
+        parts_by_reason.entry(reason).or_default().push(part);
+    }
+
+    let groups = parts_by_reason.into_iter();
+    let lines = groups.map(|(reason, parts)| format!("{}: {reason}", parts.join(", ")));
+    lines.collect()
 }
 
 impl Bundle {
@@ -197,12 +222,7 @@ impl Bundle {
 
         let mut nodes = Map::new();
         for (name, parts) in all.found {
-            missing.extend(
-                parts
-                    .missing
-                    .iter()
-                    .map(|reason| format!("{name}: {reason}")),
-            );
+            missing.extend(parts.missing.iter().map(|part| format!("{name} {part}")));
             nodes.insert(name, parts.values.into());
         }
         Ok(nodes.into())
@@ -286,8 +306,8 @@ impl Bundle {
         let output = self.save(&text)?;
         notice!("wrote {output}; it contains logs, addresses and names, but no records or secrets");
 
-        for reason in &missing {
-            notice!("missing: {reason}");
+        for line in group_by_reason(&missing) {
+            notice!("missing: {line}");
         }
         anyhow::ensure!(
             missing.is_empty(),

@@ -165,6 +165,15 @@ def test_commands_work_from_the_environment_alone(broker, work):
     os.close(terminal)
 
 
+def test_bundle_reports_rejected_credentials_once(broker, work):
+    port = broker.bootstrap.rpartition(":")[2]
+    flags = ["-F", broker.secure / "client.properties", "-b", f"127.0.0.1:{port},localhost:{port}"]
+    process = without_bootstrap(work).start("bundle", "-o", "-", *flags, "-X", "sasl.password=wrong")
+    bundle, messages = process.communicate()
+    assert process.returncode == 1 and messages.count(b"SASL_AUTHENTICATION_FAILED") == 1, messages
+    assert len(json.loads(bundle)["missing"]) == 5
+
+
 def test_profile_keeps_imported_secrets_private_and_removes_them(broker, work):
     cli, secrets = without_bootstrap(work), work / "tailwater/imported-secrets"
     password = administrator(broker).split(":")[1]
