@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgAction, ArgMatches, Args as _, Command, FromArgMatches as _, value_parser};
-use tailwater_cli::{self as cli, Confirmation, canonical_arguments};
+use tailwater_cli::{self as cli, Confirmation, canonical_arguments, with_advice};
 use tailwater_node::{ProducerCounter, Quickstart, Recover, Restore};
 use tailwater_service_host::{command as services, is_memory_short};
 use tailwater_settings::CommandLine;
@@ -116,11 +116,11 @@ pub(super) fn parse() -> ArgMatches {
 
     // Rewrite the spellings of other tools, such as `topics --create --topic t`, to `topics create
     // t`.
-    let command = command();
+    let mut command = command();
     let arguments = canonical_arguments(&command, std::env::args_os().collect());
 
     let is_check = arguments.get(1).is_some_and(|name| name == "check");
-    match command.try_get_matches_from(arguments) {
+    match command.try_get_matches_from_mut(arguments) {
         Ok(matches) => matches,
         // `tailwater check` exits with the statuses of a monitoring plug-in. Report its usage
         // errors as UNKNOWN, because monitoring systems would read clap's exit status 2 as
@@ -129,7 +129,7 @@ pub(super) fn parse() -> ArgMatches {
             let _ = error.print();
             std::process::exit(cli::UNKNOWN.into())
         }
-        Err(error) => error.exit(),
+        Err(error) => with_advice(&command, error).exit(),
     }
 }
 
@@ -245,6 +245,24 @@ mod tests {
             ("produce t -- --topic x", "produce t -- --topic x"),
             ("--no-color topic ls", "topics list --no-color"),
             ("link ls", "links list"),
+            ("-P prod topic ls", "topics list -P prod"),
+            (
+                "topics alter t --retention-ms -1 --dry-run",
+                "topics alter t --config retention.ms=-1 --dry-run",
+            ),
+            (
+                "topics create --retention-ms=5 t",
+                "topics create --config retention.ms=5 t",
+            ),
+            (
+                "topics alter t --retention-ms --dry-run",
+                "topics alter t --config --dry-run",
+            ),
+            (
+                "topics list --retention-ms 5",
+                "topics list --retention-ms 5",
+            ),
+            ("serve --generate-config", "config --example"),
             ("topics -b", "topics -b"),
             ("", ""),
         ] {
@@ -253,6 +271,52 @@ mod tests {
                 words(canonical),
                 "{typed}"
             );
+        }
+    }
+
+    /// Parses a line as [`parse`] does.
+    fn parse_line(line: &str) -> Result<ArgMatches, clap::Error> {
+        let mut root = command();
+        let arguments = canonical_arguments(&root, words(line));
+        let result = root.try_get_matches_from_mut(arguments);
+        result.map_err(|error| with_advice(&root, error))
+    }
+
+    #[test]
+    fn spellings_of_other_brokers_have_the_same_effect() {
+        for (typed, canonical) in [
+            ("benchmark --list", "bench --list"),
+            ("info -P prod", "info --profile prod"),
+            ("-Pprod info", "info --profile prod"),
+            ("sink stop lake", "sinks pause lake"),
+            ("sink start lake", "sinks resume lake"),
+            ("query --output-format csv q", "query --format csv q"),
+            (
+                "serve -c f --listen-addr h:1 --http-addr h:2",
+                "serve --config f --listen h:1 --admin h:2",
+            ),
+        ] {
+            assert_eq!(
+                parse_line(typed).unwrap(),
+                parse_line(canonical).unwrap(),
+                "{typed}"
+            );
+        }
+    }
+
+    #[test]
+    fn error_of_an_unsupported_flag_gives_the_right_form() {
+        for (line, advice) in [
+            ("serve --seed-nodes h:1", "--voters 1@h1:9093"),
+            ("serve --seeds=h:1", "--voters 1@h1:9093"),
+            (
+                "topics --describe --unavailable-partitions",
+                "cluster status",
+            ),
+            ("serve --shard 2", "--shards"),
+        ] {
+            let message = parse_line(line).unwrap_err().to_string();
+            assert!(message.contains(advice), "{message}");
         }
     }
 
@@ -300,8 +364,7 @@ mod tests {
             "--admin h --format json latency produce",
             "-b h apply export",
         ] {
-            let arguments = canonical_arguments(&command(), words(line));
-            if let Err(error) = command().try_get_matches_from(arguments) {
+            if let Err(error) = parse_line(line) {
                 panic!("{line}: {error}");
             }
         }

@@ -90,7 +90,7 @@ pub use check::UNKNOWN;
 pub use cluster::{Confirmation, Snapshot, advance_moves, is_cordoned, set_cordoned};
 pub use completions::complete;
 pub use demo_data::{create_demo_jobs, produce_demo_orders};
-pub use spellings::canonical_arguments;
+pub use spellings::{canonical_arguments, with_advice};
 
 /// Kafka's UNKNOWN_TOPIC_OR_PARTITION error code.
 const TOPIC_UNKNOWN: i16 = 3;
@@ -168,6 +168,7 @@ pub(crate) enum Command {
     /// latest moves between shards
     Top(top::Top),
     /// Measure throughput and latency with a predefined workload, on a temporary topic
+    #[command(alias = "benchmark")]
     Bench(bench::Bench),
     /// Show request latency broken down by stage
     Latency(latency::Latency),
@@ -203,6 +204,9 @@ pub(crate) enum Command {
     /// Mirror topics from another cluster, and switch or fail over to the mirrors
     #[command(subcommand, alias = "link")]
     Links(links::Links),
+    /// Copy topics from another cluster through a link. See also `tailwater links`
+    #[command(subcommand, hide = true)]
+    Migrate(links::Migrate),
     /// Enroll, list, configure and revoke edge sites
     #[command(subcommand)]
     Fleet(fleet::Fleet),
@@ -215,6 +219,9 @@ pub(crate) enum Command {
     },
     /// Run commands in an interactive shell
     Shell(shell::Shell),
+    /// List the commands that `tailwater shell` has saved, oldest first
+    #[command(hide = true)]
+    History(shell_history::History),
     /// Print a shell completion script
     Completions(completions::Completions),
 }
@@ -312,9 +319,11 @@ pub fn run(
         Command::Quotas(quotas) => quotas.run(),
         Command::Tokens(tokens) => tokens.run(),
         Command::Links(links) => links.run(),
+        Command::Migrate(links::Migrate::FromKafka(migration)) => migration.run(),
         Command::Fleet(fleet) => fleet.run(),
         Command::Profile { profile, output } => profile.run(output),
         Command::Shell(shell) => shell.run(completed),
+        Command::History(history) => history.run(),
         Command::Completions(completions) => completions.run(),
     };
 

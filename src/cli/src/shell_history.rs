@@ -2,7 +2,7 @@
 //! it.
 //!
 //! The shell loads the file when it starts. After each command, it appends the line unless
-//! [`may_have_secret`] suspects a secret in the line.
+//! [`may_have_secret`] suspects a secret in the line. The command `history` lists the file.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -11,9 +11,13 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use clap::Args;
+use serde_json::json;
 use tailwater_settings::secrets::redact;
+use tailwater_terminal::table::Column;
 
 use crate::canonical_arguments;
+use crate::output::Output;
 
 /// The number of lines to which a shell shortens the file when it starts.
 pub(crate) const LINES_MAX: usize = 1_000;
@@ -44,19 +48,49 @@ pub(crate) struct OpenedHistory {
     pub(crate) lines: Vec<String>,
 }
 
+/// Arguments of `history`.
+#[derive(Debug, Args)]
+pub(crate) struct History {
+    #[command(flatten)]
+    output: Output,
+}
+
+const COLUMNS: [Column; 2] = [
+    Column("number", "position in the history, starting at 1"),
+    Column("command", "the line as it was typed"),
+];
+
+impl History {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
+        let path = history_dir()?.join("history");
+        let text = match fs::read_to_string(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+            result => result.with_context(|| format!("cannot read {}", path.display()))?,
+        };
+
+        let lines = text.lines().enumerate();
+        let rows = lines.map(|(index, line)| vec![json!(index + 1), json!(line)]);
+        self.output.print(&COLUMNS, rows.collect())
+    }
+}
+
+/// Returns the directory of the history file.
+fn history_dir() -> anyhow::Result<PathBuf> {
+    let variable = |name| {
+        std::env::var_os(name)
+            .filter(|value| !value.is_empty())
+            .map(PathBuf::from)
+    };
+    let state = variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
+    Ok(state
+        .context("set XDG_STATE_HOME or HOME")?
+        .join("tailwater"))
+}
+
 impl HistoryFile {
     /// Opens the file, or creates it for its owner only.
     pub(crate) fn open() -> anyhow::Result<OpenedHistory> {
-        let variable = |name| {
-            std::env::var_os(name)
-                .filter(|value| !value.is_empty())
-                .map(PathBuf::from)
-        };
-        let state =
-            variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
-        let dir = state
-            .context("set XDG_STATE_HOME or HOME")?
-            .join("tailwater");
+        let dir = history_dir()?;
         Self::open_in(&dir).with_context(|| format!("cannot use {}/history", dir.display()))
     }
 

@@ -1,14 +1,20 @@
-//! Rewrites the spellings of Kafka's tools and rpk that clap's aliases cannot express:
+//! Rewrites the spellings of Kafka's tools, rpk and other brokers that clap's aliases cannot
+//! express:
 //!
 //! - connection and output flags before the subcommand: `-b HOST topics list`;
 //! - a flag in place of a subcommand: `topics --list`;
 //! - a flag in place of an argument: `consume --topic orders`;
-//! - a command that rpk has in another place: `topic consume`.
+//! - a flag in place of a topic configuration: `topics alter orders --retention-ms 1000`;
+//! - a command that another tool has in another place: `topic consume`.
+//!
+//! A flag that has no direct counterpart stays an error, and [`with_advice`] makes that error say
+//! what to use instead.
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
 
 use clap::Command;
+use clap::error::{ContextKind, ErrorKind};
 
 /// The flags that may precede a subcommand, besides `--no-color`. Each takes a value.
 const SHARED_FLAGS: [&str; 13] = [
@@ -50,6 +56,23 @@ const ARGUMENT_FLAGS: [(&str, [&str; 2]); 3] = [
     ("topic", ["topic", "topics"]),
     ("group", ["group", "groups"]),
     ("transactional-id", ["transactional_id", "transactional_id"]),
+];
+
+/// Flags of `topics create` and `topics alter`, and the topic configuration that each sets.
+const TOPIC_CONFIG_FLAGS: [(&str, &str); 1] = [("--retention-ms", "retention.ms")];
+
+/// Flags of other tools that cannot be rewritten, and what to use instead.
+const UNSUPPORTED_FLAGS: [(&[&str], &str); 2] = [
+    (
+        // The addresses of seed nodes do not say which node has which ID.
+        &["--seed-nodes", "--seeds"],
+        "give every node the IDs and cluster listeners of the voters, as in `tailwater serve \
+         --node-id 1 --voters 1@h1:9093,2@h2:9093,3@h3:9093`",
+    ),
+    (
+        &["--under-replicated-partitions", "--unavailable-partitions"],
+        "list the unhealthy partitions with `tailwater cluster status --all`",
+    ),
 ];
 
 /// Rewrites the arguments, which start with the program name, to the form that `root` parses: the
@@ -94,8 +117,74 @@ pub fn canonical_arguments(root: &Command, arguments: Vec<OsString>) -> Vec<OsSt
         path.push(command.get_name().into());
     }
 
+    if path.get(1).is_some_and(|name| name == "topics") {
+        rewrite_topic_config_flags(command, &mut rest);
+    }
+
+    // `serve --generate-config` is `config --example`.
+    if command.get_name() == "serve"
+        && let Some(flag) = rest.iter_mut().find(|word| *word == "--generate-config")
+    {
+        *flag = "--example".into();
+        path.truncate(1);
+        path.push("config".into());
+    }
+
     path.extend(take_argument_flags(command, &mut rest));
     path.into_iter().chain(shared).chain(rest).collect()
+}
+
+/// Replaces clap's error about a flag that only other tools have with one that says what to use
+/// instead. Returns any other error unchanged.
+pub fn with_advice(root: &Command, error: clap::Error) -> clap::Error {
+    if error.kind() != ErrorKind::UnknownArgument {
+        return error;
+    }
+    let Some(flag) = error.get(ContextKind::InvalidArg).map(ToString::to_string) else {
+        return error;
+    };
+
+    for (flags, advice) in UNSUPPORTED_FLAGS {
+        if flags.contains(&flag.as_str()) {
+            let message = format!("Tailwater has no flag {flag}: {advice}\n");
+            return clap::Error::raw(ErrorKind::UnknownArgument, message).with_cmd(root);
+        }
+    }
+    error
+}
+
+/// Replaces each of the [`TOPIC_CONFIG_FLAGS`] and its value with `--config KEY=VALUE`, if the
+/// command has `--config`.
+fn rewrite_topic_config_flags(command: &Command, rest: &mut VecDeque<OsString>) {
+    if !command
+        .get_arguments()
+        .any(|flag| flag.get_id() == "config")
+    {
+        return;
+    }
+
+    let mut words = std::mem::take(rest);
+    while let Some(word) = words.pop_front() {
+        let text = word.to_str().unwrap_or_default();
+        let (flag, attached_value) = match text.split_once('=') {
+            Some((flag, value)) => (flag, Some(OsString::from(value))),
+            None => (text, None),
+        };
+        let Some((_, key)) = TOPIC_CONFIG_FLAGS.iter().find(|(name, _)| *name == flag) else {
+            rest.push_back(word);
+            continue;
+        };
+
+        // The value may be negative, as in `--retention-ms -1`. If the value is missing, clap
+        // reports that `--config` needs one.
+        rest.push_back("--config".into());
+        let is_value = |next: &mut OsString| !next.as_encoded_bytes().starts_with(b"--");
+        if let Some(value) = attached_value.or_else(|| words.pop_front_if(is_value)) {
+            let mut setting = OsString::from(format!("{key}="));
+            setting.push(value);
+            rest.push_back(setting);
+        }
+    }
 }
 
 /// Returns the top-level command for rpk's `parent name`, if [`MOVED_COMMANDS`] has an entry for

@@ -59,6 +59,7 @@ def test_spellings(cli):
         says="nothing was changed: would have changed topic s",
     )
     run("topic alter-config s --set retention.ms=7200000", says="^changed topic s: set retention.ms=7200000")
+    run("topics alter s --retention-ms -1", says="^changed topic s: set retention.ms=-1")
     run("topic produce s", stdin=b"a\nb\nc\n")
     assert run("consume --topic s --from-beginning --follow --max-messages 2 --group spelled") == "a\nb\n"
     for flags in ("--brokers ", "-X brokers="):
@@ -94,6 +95,11 @@ def test_spellings(cli):
         principals = lambda: [row["principal"] for row in cli.rows("connections") if row["client"] == "connected"]
         wait_until("the connection has a principal", lambda: "User:ANONYMOUS" in principals())
         idle.communicate(b"")
+
+
+def test_serve_spellings(cli):
+    assert cli.text("serve", "--generate-config") == cli.text("config", "--example")
+    cli.run("serve", "--seed-nodes", "h1:9093", status=2, says="--voters 1@h1:9093")
 
 
 def test_several_topics(cli):

@@ -43,6 +43,8 @@ def test_shell_history(cli):
             assert shell.wait() == 0
             return shell.output
 
+    assert cli.rows("history") == [] and not file.exists()
+
     # With --help, these succeed, so only their words can keep them out.
     private = [
         "-X sasl.password=hunter2 info",
@@ -57,6 +59,7 @@ def test_shell_history(cli):
     public = ["tokens list -X sasl.password=env:P --help", "info"]
     assert session(["hunter2", *(f"{line} --help" for line in private), *public]).count("error:") == 1
     assert file.read_text().splitlines() == public and file.stat().st_mode & 0o077 == 0, file.read_text()
+    assert [row["command"] for row in cli.rows("history")] == public
     up = "\x1b[A"
     assert "LEADER_COUNT" not in session([up, "profile list"], "--no-history")
     file.write_text("old\n" * 2000 + file.read_text())

@@ -183,3 +183,15 @@ def test_status_and_actions_may_exceed_the_longest_protocol_string(new, west):
     mirror(east, west, "--timeout", "120s")
     for side in (east, west):
         assert [row["topic"] for row in links(side, "switchover")] == names
+
+
+def test_migrate_is_a_link_and_a_dry_run_by_default(east, west):
+    migrate = ["migrate", "from-kafka", "--kafka-servers", east.bootstrap, "--topics", "orders"]
+    [plan] = west.cli.rows(*migrate, says="(?s)dry run.*add --execute")
+    assert (plan["topic"], plan["offsets"]) == ("orders", 1)
+    assert west.cli.rows("links", "list") == []
+
+    west.cli.run(*migrate, "--execute", says="tailwater links switchover from-kafka")
+    assert [row["link"] for row in west.cli.rows("links", "list")] == ["from-kafka"]
+    west.wait("the record is mirrored", lambda: status(west, link="from-kafka").get("lag") == 0)
+    wait_for_records(west, "first")

@@ -89,11 +89,13 @@ enum Action<O: JobOptions> {
         options: O,
     },
     /// Stop a job until it is resumed
+    #[command(alias = "stop")]
     Pause {
         /// Job name
         name: String,
     },
     /// Continue a paused or failed job
+    #[command(alias = "start")]
     Resume {
         /// Job name
         name: String,

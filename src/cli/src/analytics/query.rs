@@ -34,7 +34,7 @@ pub(crate) struct Query {
     /// SQL statement in which each topic is a table, or - for standard input
     sql: String,
     /// Output format [default: by the extension of --output, or jsonl with --follow, or table]
-    #[arg(long, value_enum)]
+    #[arg(long, alias = "output-format", value_enum)]
     format: Option<Format>,
     /// Output file, which appears only once the result is complete [default: standard output]
     #[arg(short, long, value_name = "FILE")]

@@ -24,7 +24,7 @@ use tailwater_security::is_reserved_topic;
 use tailwater_settings::client::BlockingClient;
 use tailwater_settings::{interval, size};
 use tailwater_terminal::table::{Column, Row};
-use tailwater_terminal::{Usage, counted, notice};
+use tailwater_terminal::{Usage, counted, notice, shell_word};
 
 use super::link::Link;
 use super::source::{self, SourceProperties};
@@ -46,6 +46,21 @@ pub(crate) struct Create {
     source: SourceProperties,
     #[command(flatten)]
     args: LinkArgs,
+}
+
+/// Arguments of `migrate from-kafka`. Unlike `links create`, that command needs no name for the
+/// link, and does a dry run by default.
+#[derive(Debug, Args)]
+#[command(
+    mut_arg("from", |arg| arg.long("kafka-servers").alias("from")),
+    mut_arg("link", |arg| arg.required(false).default_value("from-kafka"))
+)]
+pub(crate) struct Migration {
+    #[command(flatten)]
+    create: Create,
+    /// Create the link. Without this flag, only list the topics that it would mirror
+    #[arg(long, short = 'y', conflicts_with = "dry_run")]
+    execute: bool,
 }
 
 #[derive(Debug, Args)]
@@ -161,8 +176,34 @@ impl Settings {
     }
 }
 
+impl Migration {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
+        self.create.run_as(!self.execute)?;
+
+        let args = &self.create.args;
+        if args.cluster_args.output.is_help() {
+            return Ok(());
+        }
+        if self.execute {
+            let link = shell_word(&args.link);
+            notice!(
+                "the mirrors are read-only: follow them with `tailwater links status {link}`, and \
+                 finish the migration with `tailwater links switchover {link}`"
+            );
+        } else {
+            notice!("add --execute (-y) to create the link");
+        }
+        Ok(())
+    }
+}
+
 impl Create {
     pub(super) fn run(&self) -> anyhow::Result<()> {
+        self.run_as(self.dry_run)
+    }
+
+    /// Creates the link, or in a dry run lists the topics that the link would mirror.
+    fn run_as(&self, is_dry_run: bool) -> anyhow::Result<()> {
         if self.source.is_given() && self.settings.secret.is_none() {
             let message = "--from-config and --from-setting apply only to this command: the \
                            brokers need the properties as --secret NAME";
@@ -170,7 +211,7 @@ impl Create {
         }
 
         let name = &self.args.link;
-        let columns: &[Column] = if self.dry_run {
+        let columns: &[Column] = if is_dry_run {
             &PLAN_COLUMNS
         } else {
             &STATUS_COLUMNS
@@ -181,9 +222,9 @@ impl Create {
                 !link.exists()?,
                 "link {name} already exists: change it with `tailwater links alter`"
             );
-            link.set(self.settings.values(), self.dry_run)?;
+            link.set(self.settings.values(), is_dry_run)?;
             self.settings.warn_of_unenforced_acls(link.client);
-            if self.dry_run {
+            if is_dry_run {
                 return self.plan(link.client);
             }
 

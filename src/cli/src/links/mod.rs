@@ -76,6 +76,13 @@ pub(crate) enum Links {
     },
 }
 
+/// The `migrate` subcommand, which is another spelling of `links create`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Migrate {
+    /// Start mirroring topics and group offsets from Apache Kafka, like `links create`
+    FromKafka(create::Migration),
+}
+
 /// A link and the cluster that has it.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct LinkArgs {
