@@ -186,7 +186,7 @@ impl Export {
         // Export everything up to the current end of each partition.
         let follows = false;
         let mut reader =
-            RangeReader::begin(client, &self.topic, RangeReader::ALL_PARTITIONS, follows)?;
+            RangeReader::begin(client, &[&self.topic], RangeReader::ALL_PARTITIONS, follows)?;
         reader.limit_to(Range {
             from: OffsetSpec::Start,
             to: None,
@@ -204,7 +204,7 @@ impl Export {
             writeln!(out, "{definition}")?;
             while !reader.is_done() {
                 for fetched in reader.poll()? {
-                    let stop_offset = reader.stop_offset(fetched.partition);
+                    let stop_offset = reader.stop_offset(&fetched.topic, fetched.partition);
                     let records = fetched.records.iter();
                     for record in records.take_while(|record| record.offset < stop_offset) {
                         json::write_record(&mut out, &fetched.topic, fetched.partition, record)?;

@@ -1,28 +1,27 @@
 //! `groups`: lists, describes, resets and deletes consumer groups, and shows their lag.
 //!
-//! [`Groups::run`] dispatches to one type per subcommand. `reset` and `delete` first print what
-//! they would change, and apply the change only with `--execute`. Share groups have their own
-//! columns, which are in the module `share_groups`.
+//! [`Groups::run`] dispatches to one type per subcommand. `delete` first prints what it would
+//! remove, and applies the change only with `--execute`. `reset` and `delete-offsets` are in the
+//! module `group_offsets`. Share groups have their own columns, which are in the module
+//! `share_groups`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use jiff::tz::TimeZone;
-use jiff::{Timestamp, ZonedDateTime};
 use serde_json::json;
 use tailwater_client::{
     Committed, Consumer, Group, Lag, OffsetLookup, OffsetQuery, TopicPartition, block_on, now_ms,
 };
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::table::{Column, Row};
-use tailwater_terminal::{Usage, counted, notice};
+use tailwater_terminal::notice;
 
 use crate::dry_run::Execute;
-use crate::offsets::{OffsetSpec, Range};
+use crate::group_offsets::{DeleteOffsets, Reset};
 use crate::output::ClusterArgs;
-use crate::{completions, owners, share_groups, times};
+use crate::{completions, owners, share_groups};
 
 /// The `groups` subcommands.
 #[derive(Debug, Subcommand)]
@@ -48,6 +47,9 @@ pub(crate) enum Groups {
     Reset(Reset),
     /// Delete inactive consumer groups and their committed offsets
     Delete(Delete),
+    /// Delete a group's committed offsets for topics that it no longer reads
+    #[command(alias = "offset-delete")]
+    DeleteOffsets(DeleteOffsets),
 }
 
 #[derive(Debug, Args)]
@@ -76,51 +78,6 @@ pub(crate) struct ShowLag {
     /// Consumer group [default: all]
     #[arg(add = completions::groups())]
     group: Option<String>,
-    #[command(flatten)]
-    cluster_args: ClusterArgs,
-}
-
-/// The new position of `groups reset`. All flags but `--to` are those of kafka-consumer-groups.
-#[derive(Debug, Args)]
-#[group(required = true, multiple = false)]
-struct ResetTarget {
-    /// New position: start, end, an offset, -5 or +5 (relative to the committed offset), or @TIME
-    #[arg(
-        long,
-        alias = "to-offset",
-        value_name = "OFFSET",
-        allow_hyphen_values = true
-    )]
-    to: Option<String>,
-    /// Same as --to start
-    #[arg(long)]
-    to_earliest: bool,
-    /// Same as --to end
-    #[arg(long)]
-    to_latest: bool,
-    /// Same as --to @TIME, but a time without an offset is in UTC
-    #[arg(long, value_name = "TIME")]
-    to_datetime: Option<String>,
-    /// Same as --to +N or --to -N
-    #[arg(long, value_name = "N", allow_negative_numbers = true)]
-    shift_by: Option<i64>,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Reset {
-    /// Consumer group
-    #[arg(add = completions::groups())]
-    group: String,
-    #[command(flatten)]
-    position: ResetTarget,
-    /// Reset all partitions of these topics [default: all partitions with committed offsets]
-    #[arg(long, alias = "topics", value_delimiter = ',', add = completions::topics())]
-    topic: Vec<String>,
-    /// Reset all partitions with committed offsets, which is the default
-    #[arg(long, hide = true, conflicts_with = "topic")]
-    all_topics: bool,
-    #[command(flatten)]
-    execute: Execute,
     #[command(flatten)]
     cluster_args: ClusterArgs,
 }
@@ -198,13 +155,6 @@ const LAG: [Column; 7] = [
     SKIPPED,
 ];
 
-const RESET: [Column; 4] = [
-    Column("topic", "topic name"),
-    Column("partition", "partition number"),
-    Column("current_offset", "committed offset before the reset"),
-    Column("new_offset", "committed offset after the reset"),
-];
-
 const DELETED: [Column; 3] = [
     Column("group", "group ID"),
     Column("state", "group state; only empty groups can be deleted"),
@@ -212,20 +162,11 @@ const DELETED: [Column; 3] = [
 ];
 
 /// The offset of a partition in which the group has not committed.
-const NO_OFFSET: i64 = -1;
-
-/// The planned reset of one partition.
-struct OffsetChange {
-    /// The topic's name and the partition's index.
-    partition: TopicPartition,
-    /// The committed offset, or -1 if the group has not committed one.
-    current_offset: i64,
-    new_offset: i64,
-}
+pub(crate) const NO_OFFSET: i64 = -1;
 
 /// Looks up the offset at `when` for each of the partitions. Returns a partition's end offset if no
 /// record is that recent.
-fn offsets(
+pub(crate) fn offsets(
     client: &mut BlockingClient,
     partitions: &Committed,
     when: OffsetQuery,
@@ -299,6 +240,7 @@ impl Groups {
             Groups::Lag(lag) => lag.run(),
             Groups::Reset(reset) => reset.run(),
             Groups::Delete(delete) => delete.run(),
+            Groups::DeleteOffsets(delete) => delete.run(),
         }
     }
 }
@@ -521,161 +463,13 @@ impl ShowLag {
     }
 }
 
-impl ResetTarget {
-    fn parse(&self) -> Result<OffsetSpec, Usage> {
-        if let Some(to) = &self.to {
-            return match Range::parse(to, &ZonedDateTime::now())? {
-                Range { from, to: None } => Ok(from),
-                _ => Err(Usage(
-                    "--to takes a single offset or time, not a range".to_owned(),
-                )),
-            };
-        }
-
-        if let Some(time) = &self.to_datetime {
-            let now = Timestamp::now().to_zoned_datetime(TimeZone::UTC);
-            return times::parse_time(time, &now).map(OffsetSpec::At);
-        }
-
-        // For a reset, `BeforeEnd` and `AfterStart` count from the committed offset.
-        Ok(match self.shift_by {
-            Some(count @ ..0) => OffsetSpec::BeforeEnd(count.unsigned_abs()),
-            Some(count) => OffsetSpec::AfterStart(count.unsigned_abs()),
-            None if self.to_earliest => OffsetSpec::Start,
-            None if self.to_latest => OffsetSpec::End,
-            None => unreachable!("clap requires one of the flags"),
-        })
-    }
-}
-
-impl Reset {
-    /// Returns the committed offsets of the selected partitions, with -1 where there is none.
-    fn current_offsets(&self, client: &mut BlockingClient) -> anyhow::Result<Committed> {
-        let mut committed = block_on(client.committed(&self.group))?;
-        if self.all_topics || self.topic.is_empty() {
-            return Ok(committed);
-        }
-
-        // Select every partition of the named topics, including partitions without a committed
-        // offset.
-        committed
-            .retain(|partition, _| self.topic.iter().any(|wanted| **wanted == *partition.topic));
-        for name in &self.topic {
-            let topic = block_on(client.topic(name))?;
-            for partition in &topic.partitions {
-                let topic_partition = TopicPartition::new(Arc::clone(&topic.name), partition.index);
-                committed.entry(topic_partition).or_insert(NO_OFFSET);
-            }
-        }
-        Ok(committed)
-    }
-
-    /// Returns each selected partition with its current and new offset.
-    fn changes(&self, client: &mut BlockingClient) -> anyhow::Result<Vec<OffsetChange>> {
-        let to = self.position.parse()?;
-        let current = self.current_offsets(client)?;
-        if current.is_empty() {
-            let group = &self.group;
-            anyhow::bail!("group {group} has no committed offsets: select a topic with --topic");
-        }
-
-        let first = offsets(client, &current, OffsetQuery::Earliest)?;
-        let end = offsets(client, &current, OffsetQuery::HighWatermark)?;
-        let timed = match to {
-            OffsetSpec::At(ms) => offsets(client, &current, OffsetQuery::At(ms))?,
-            _ => Committed::new(),
-        };
-
-        let change = |(partition, current_offset): (TopicPartition, i64)| {
-            let first = first[&partition];
-            let end = end[&partition];
-
-            // A shift starts at the committed offset, or at the log start if none is committed.
-            let base = if current_offset < 0 {
-                first
-            } else {
-                current_offset
-            };
-            let requested = match to {
-                OffsetSpec::Start => first,
-                OffsetSpec::End => end,
-                OffsetSpec::Offset(offset) => offset,
-                OffsetSpec::BeforeEnd(count) => base.saturating_sub_unsigned(count),
-                OffsetSpec::AfterStart(count) => base.saturating_add_unsigned(count),
-                OffsetSpec::At(_) => timed[&partition],
-            };
-            OffsetChange {
-                partition,
-                current_offset,
-                new_offset: requested.clamp(first, end),
-            }
-        };
-        Ok(current.into_iter().map(change).collect())
-    }
-
-    fn run(&self) -> anyhow::Result<()> {
-        // Print the plan and any warnings, then commit the plan if `--execute` is given.
-        let mut changes = Vec::new();
-        let rows = |client: &mut BlockingClient| {
-            changes = self.changes(client)?;
-            let rows = changes.iter().map(|change| {
-                let current_offset = (change.current_offset >= 0).then_some(change.current_offset);
-                vec![
-                    json!(&*change.partition.topic),
-                    json!(change.partition.partition),
-                    json!(current_offset),
-                    json!(change.new_offset),
-                ]
-            });
-            Ok(rows.collect())
-        };
-        let Some(mut client) = self.cluster_args.query(&RESET, rows)? else {
-            return Ok(());
-        };
-        self.warn_if_active(&mut client);
-        crate::share_groups::warn_of_pending_dead_letters(&mut client, &self.group);
-
-        if self.execute.is_confirmed() {
-            let offsets: Committed = changes
-                .into_iter()
-                .map(|change| (change.partition, change.new_offset))
-                .collect();
-            block_on(client.commit(&self.group, &offsets))?;
-            let partitions = counted(offsets.len(), "partition");
-            notice!("reset the offsets of group {} in {partitions}", self.group);
-        }
-        Ok(())
-    }
-
-    /// Warns if the group has members, which prevent a reset.
-    fn warn_if_active(&self, client: &mut BlockingClient) {
-        let Ok(group) = block_on(client.describe_group(&self.group)) else {
-            return;
-        };
-
-        if !group.members.is_empty() {
-            let members = group.members.iter().map(|member| {
-                format!(
-                    "{} on {}",
-                    member.client_id,
-                    member.host.trim_start_matches('/')
-                )
-            });
-            let members: Vec<String> = members.collect();
-            let group = &self.group;
-            let members = members.join(", ");
-            notice!("group {group} has members, which must be stopped first: {members}");
-        }
-    }
-}
-
 impl Delete {
     fn run(&self) -> anyhow::Result<()> {
         let rows = |client: &mut BlockingClient| {
             let row = |name: &String| {
                 let state = block_on(client.describe_group(name))?.state;
-                crate::share_groups::warn_of_pending_dead_letters(client, name);
                 let committed = block_on(client.committed(name))?;
+                share_groups::warn_of_pending_dead_letters(client, name, &committed);
                 Ok(vec![json!(name), json!(state), json!(committed.len())])
             };
             self.groups.iter().map(row).collect()

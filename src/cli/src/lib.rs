@@ -40,6 +40,7 @@ mod dry_run;
 mod escapes;
 mod export;
 mod fleet;
+mod group_offsets;
 mod groups;
 mod info;
 mod interrupt;
@@ -56,7 +57,9 @@ mod produce;
 mod profile_import;
 mod profiles;
 mod quotas;
+mod record_part;
 mod registry;
+mod schema_file;
 mod schemas;
 mod service_url;
 mod shard_moves;
@@ -131,7 +134,7 @@ pub(crate) enum Command {
     Apply(apply::Apply),
     /// Produce records from an argument, standard input, a file or a template
     Produce(produce::Produce),
-    /// Consume and print records from a topic
+    /// Consume and print records from topics
     Consume(consume::Consume),
     /// Run an SQL query on topics
     #[command(alias = "sql")]

@@ -61,121 +61,129 @@ struct Bounds {
     end: i64,
 }
 
-/// A consumer that reads a topic's partitions up to their stop offsets.
+/// A consumer that reads the partitions of some topics up to their stop offsets.
 pub(crate) struct RangeReader {
     consumer: Consumer<Thread>,
-    topic: Arc<str>,
-    bounds: BTreeMap<i32, Bounds>,
+    bounds: BTreeMap<TopicPartition, Bounds>,
     /// The partitions in which an open transaction hid records when the reader was created.
-    blocked: Vec<i32>,
+    blocked: Vec<TopicPartition>,
     /// The exclusive offset at which reading stops in each partition.
-    stops: BTreeMap<i32, i64>,
+    stops: BTreeMap<TopicPartition, i64>,
     /// Whether reading continues past the stop offsets.
     follows: bool,
     /// Number of records still to skip in each partition.
-    skips: BTreeMap<i32, u64>,
+    skips: BTreeMap<TopicPartition, u64>,
+}
+
+/// Returns the `requested` partitions of a topic, or all of them if `requested` is empty. Fails if
+/// the topic or one of the partitions does not exist.
+pub(crate) fn select_partitions(
+    client: &mut BlockingClient,
+    topic: &str,
+    requested: &[i32],
+) -> anyhow::Result<Vec<TopicPartition>> {
+    let known = block_on(client.topic(topic))?;
+    let mut indexes = requested.to_vec();
+    if requested.is_empty() {
+        indexes.extend(known.partitions.iter().map(|partition| partition.index));
+    }
+
+    let mut selected = Vec::new();
+    for index in indexes {
+        if known.partition(index).is_none() {
+            let partitions = counted(known.partitions.len(), "partition");
+            let text = format!("partition {index} does not exist: topic {topic} has {partitions}");
+            return Err(Usage(text).into());
+        }
+        selected.push(TopicPartition::new(Arc::clone(&known.name), index));
+    }
+    Ok(selected)
+}
+
+/// Looks up the offset at `when` in each partition, with one request per leader.
+fn look_up<'a>(
+    client: &mut BlockingClient,
+    partitions: impl IntoIterator<Item = &'a TopicPartition>,
+    when: OffsetQuery,
+) -> anyhow::Result<Vec<Option<i64>>> {
+    let partitions = partitions.into_iter();
+    let lookups: Vec<_> = partitions
+        .map(|name| OffsetLookup::new(Arc::clone(&name.topic), name.partition, when))
+        .collect();
+    Ok(block_on(client.offsets(&lookups))?)
 }
 
 impl RangeReader {
     /// The value of `requested` that selects all partitions.
     pub(crate) const ALL_PARTITIONS: &[i32] = &[];
 
-    /// Looks up the offsets of the `requested` partitions, or of all partitions if `requested` is
-    /// empty.
+    /// Looks up the offsets of the `requested` partitions of each topic, or of all partitions if
+    /// `requested` is empty.
     pub(crate) fn begin(
         client: BlockingClient,
-        topic: &str,
+        topics: &[&str],
         requested: &[i32],
         follows: bool,
     ) -> anyhow::Result<Self> {
-        Self::with_end(client, topic, requested, follows, OffsetQuery::Latest)
+        Self::with_end(client, topics, requested, follows, OffsetQuery::Latest)
     }
 
-    /// Like [`Self::begin`], for following a topic from its start. This does not look up the end
+    /// Like [`Self::begin`], for following topics from their start. This does not look up the end
     /// offsets, because a node without a quorum does not report them. The log start offsets stand
     /// in for them.
     pub(crate) fn begin_unbounded(
         client: BlockingClient,
-        topic: &str,
+        topics: &[&str],
         requested: &[i32],
     ) -> anyhow::Result<Self> {
-        Self::with_end(client, topic, requested, true, OffsetQuery::Earliest)
+        Self::with_end(client, topics, requested, true, OffsetQuery::Earliest)
     }
 
     fn with_end(
         mut client: BlockingClient,
-        topic: &str,
+        topics: &[&str],
         requested: &[i32],
         follows: bool,
         end: OffsetQuery,
     ) -> anyhow::Result<Self> {
-        // Select the partitions, and check that they exist.
-        let known = block_on(client.topic(topic))?;
-        let indexes: Vec<i32> = match requested {
-            [] => known
-                .partitions
-                .iter()
-                .map(|partition| partition.index)
-                .collect(),
-            requested => BTreeSet::from_iter(requested)
-                .into_iter()
-                .copied()
-                .collect(),
-        };
-        if let Some(missing) = indexes
-            .iter()
-            .find(|index| known.partition(**index).is_none())
-        {
-            let partitions = counted(known.partitions.len(), "partition");
-            let text =
-                format!("partition {missing} does not exist: topic {topic} has {partitions}");
-            return Err(Usage(text).into());
+        // Fill the client's cache with one request, instead of one request per topic.
+        block_on(client.describe(Some(topics)))?;
+        let mut partitions = BTreeSet::new();
+        for topic in topics {
+            partitions.extend(select_partitions(&mut client, topic, requested)?);
         }
 
-        let topic = Arc::clone(&known.name);
-        let mut resolve_offsets = |when| {
-            let requested: Vec<_> = indexes
-                .iter()
-                .map(|index| OffsetLookup::new(Arc::clone(&topic), *index, when))
-                .collect();
-            block_on(client.offsets(&requested))
-        };
-        let first = resolve_offsets(OffsetQuery::Earliest)?;
+        let first = look_up(&mut client, &partitions, OffsetQuery::Earliest)?;
         // Look up the high watermarks before the end offsets. In this order, an end offset can be
         // below its high watermark only because a transaction is open.
         let high_watermarks = match end {
-            OffsetQuery::Latest => resolve_offsets(OffsetQuery::HighWatermark)?,
+            OffsetQuery::Latest => look_up(&mut client, &partitions, OffsetQuery::HighWatermark)?,
             _ => Vec::new(),
         };
-        let ends = resolve_offsets(end)?;
+        let ends = look_up(&mut client, &partitions, end)?;
 
         let mut blocked = Vec::new();
-        for ((index, end), high_watermark) in indexes.iter().zip(&ends).zip(&high_watermarks) {
+        for ((partition, end), high_watermark) in partitions.iter().zip(&ends).zip(&high_watermarks)
+        {
             if end < high_watermark {
-                blocked.push(*index);
+                blocked.push(partition.clone());
             }
         }
 
         let mut bounds = BTreeMap::new();
-        for ((index, first), end) in indexes.iter().zip(first).zip(ends) {
-            bounds.insert(
-                *index,
-                Bounds {
-                    first: first.unwrap_or(0),
-                    end: end.unwrap_or(0),
-                },
-            );
+        let mut stops = BTreeMap::new();
+        for ((partition, first), end) in partitions.into_iter().zip(first).zip(ends) {
+            let first = first.unwrap_or(0);
+            let end = end.unwrap_or(0);
+            stops.insert(partition.clone(), end);
+            bounds.insert(partition, Bounds { first, end });
         }
 
         Ok(Self {
             consumer: Consumer::new(client),
-            topic,
-            stops: bounds
-                .iter()
-                .map(|(index, bounds)| (*index, bounds.end))
-                .collect(),
             bounds,
             blocked,
+            stops,
             follows,
             skips: BTreeMap::new(),
         })
@@ -189,8 +197,8 @@ impl RangeReader {
 
     /// Continues reading each partition from its stop offset.
     pub(crate) fn resume_at_end(&mut self) {
-        for (index, stop) in &self.stops {
-            self.consumer.assign(&self.topic, *index, *stop);
+        for (name, stop) in &self.stops {
+            self.consumer.assign(&name.topic, name.partition, *stop);
         }
     }
 
@@ -199,16 +207,13 @@ impl RangeReader {
         &mut self,
         spec: OffsetSpec,
     ) -> anyhow::Result<Vec<ResolvedOffset>> {
-        let bounds = self.bounds.clone().into_iter();
-        let resolved = bounds.map(|(index, Bounds { first, end })| {
-            let at = self.offset(index, spec)?;
-            Ok(ResolvedOffset {
-                partition: index,
-                log_start_offset: first,
-                offset: at.clamp(first, end),
-            })
+        let offsets = self.offsets(spec)?;
+        let resolved = self.bounds.iter().map(|(name, bounds)| ResolvedOffset {
+            partition: name.partition,
+            log_start_offset: bounds.first,
+            offset: offsets[name].clamp(bounds.first, bounds.end),
         });
-        resolved.collect()
+        Ok(resolved.collect())
     }
 
     /// Restricts each partition to `range`.
@@ -220,67 +225,64 @@ impl RangeReader {
             return Err(Usage(text).into());
         }
 
-        let mut begins = Vec::new();
-        for (index, Bounds { first, end }) in self.bounds.clone() {
-            let from = self.offset(index, range.from)?;
-            let stop = match range.to {
-                Some(to) => self.offset(index, to)?.min(end),
-                None => end,
-            };
+        // Resolve all offsets before assigning any partition, because resolving may poll the
+        // consumer, which would advance the assigned partitions.
+        let starts = self.offsets(range.from)?;
+        let stops = self.offsets(range.to.unwrap_or(OffsetSpec::End))?;
 
+        for (name, &Bounds { first, end }) in &self.bounds {
             // `+N` counts records, not offsets, so start at the log start and skip records while
             // reading.
             if let OffsetSpec::AfterStart(count) = range.from {
-                self.skips.insert(index, count);
+                self.skips.insert(name.clone(), count);
             }
 
-            let topic = &self.topic;
+            let from = starts[name];
             if from > end && matches!(range.from, OffsetSpec::Offset(_)) {
-                notice!(
-                    "{topic}-{index}: offset {from} is past the end; starting at the end offset, \
-                     {end}"
-                );
+                notice!("{name}: offset {from} is past the end; starting at the end offset, {end}");
             } else if from < first && matches!(range.from, OffsetSpec::Offset(_)) {
                 notice!(
-                    "{topic}-{index}: offset {from} has been deleted; starting at the log start \
-                     offset, {first}"
+                    "{name}: offset {from} has been deleted; starting at the log start offset, \
+                     {first}"
                 );
             }
 
-            self.stops.insert(index, stop);
-            begins.push((index, from.clamp(first, end)));
-        }
-        // Assign last, because resolving an offset may poll the consumer, which would advance other
-        // partitions.
-        for (index, from) in begins {
-            self.consumer.assign(&self.topic, index, from);
+            self.stops.insert(name.clone(), stops[name].min(end));
+            self.consumer
+                .assign(&name.topic, name.partition, from.clamp(first, end));
         }
         Ok(())
     }
 
-    /// Resolves `spec` in one partition. The result may lie outside of the partition's bounds.
-    fn offset(&mut self, index: i32, spec: OffsetSpec) -> anyhow::Result<i64> {
-        let Bounds { first, end } = self.bounds[&index];
-        Ok(match spec {
-            OffsetSpec::Start | OffsetSpec::AfterStart(_) => first,
-            OffsetSpec::End => end,
-            OffsetSpec::Offset(offset) => offset,
-            OffsetSpec::At(ms) => {
-                let requested = [OffsetLookup::new(
-                    Arc::clone(&self.topic),
-                    index,
-                    OffsetQuery::At(ms),
-                )];
-                block_on(self.consumer.client().offsets(&requested))?[0].unwrap_or(end)
-            }
-            OffsetSpec::BeforeEnd(count) => self.before_end(index, count)?,
-        })
+    /// Resolves `spec` in every partition. An offset may lie outside of its partition's bounds.
+    fn offsets(&mut self, spec: OffsetSpec) -> anyhow::Result<BTreeMap<TopicPartition, i64>> {
+        let timed = match spec {
+            OffsetSpec::At(ms) => look_up(
+                self.consumer.client(),
+                self.bounds.keys(),
+                OffsetQuery::At(ms),
+            )?,
+            _ => Vec::new(),
+        };
+
+        let mut offsets = BTreeMap::new();
+        for (position, (name, bounds)) in self.bounds.clone().into_iter().enumerate() {
+            let offset = match spec {
+                OffsetSpec::Start | OffsetSpec::AfterStart(_) => bounds.first,
+                OffsetSpec::End => bounds.end,
+                OffsetSpec::Offset(offset) => offset,
+                OffsetSpec::At(_) => timed[position].unwrap_or(bounds.end),
+                OffsetSpec::BeforeEnd(count) => self.before_end(&name, count)?,
+            };
+            offsets.insert(name, offset);
+        }
+        Ok(offsets)
     }
 
     /// Returns the offset of the `count`-th record from the end. This needs a scan, because
     /// compaction and transactions leave offsets without visible records.
-    fn before_end(&mut self, index: i32, count: u64) -> anyhow::Result<i64> {
-        let Bounds { first, end } = self.bounds[&index];
+    fn before_end(&mut self, name: &TopicPartition, count: u64) -> anyhow::Result<i64> {
+        let Bounds { first, end } = self.bounds[name];
         let count = usize::try_from(count).unwrap_or(usize::MAX);
         let mut window = i64::try_from(count).unwrap_or(i64::MAX);
 
@@ -289,8 +291,8 @@ impl RangeReader {
         loop {
             let from = end.saturating_sub(window).max(first);
             let mut found: VecDeque<i64> = VecDeque::new();
-            self.consumer.assign(&self.topic, index, from);
-            while count > 0 && self.position(index) < end {
+            self.consumer.assign(&name.topic, name.partition, from);
+            while count > 0 && self.position(name) < end {
                 for fetched in self.poll()? {
                     let offsets = fetched.records.iter().map(|record| record.offset);
                     for offset in offsets.filter(|offset| *offset < end) {
@@ -301,7 +303,7 @@ impl RangeReader {
                     }
                 }
             }
-            self.consumer.drop_partition(&self.topic, index);
+            self.consumer.drop_partition(&name.topic, name.partition);
 
             if found.len() == count || from == first {
                 return Ok(found.front().copied().unwrap_or(end));
@@ -311,13 +313,9 @@ impl RangeReader {
     }
 
     /// Returns the next offset to fetch, or `i64::MAX` for a partition that is no longer assigned.
-    fn position(&self, index: i32) -> i64 {
-        let topic_partition = TopicPartition::new(Arc::clone(&self.topic), index);
-        self.consumer
-            .positions()
-            .get(&topic_partition)
-            .copied()
-            .unwrap_or(i64::MAX)
+    fn position(&self, name: &TopicPartition) -> i64 {
+        let position = self.consumer.positions().get(name);
+        position.copied().unwrap_or(i64::MAX)
     }
 
     /// Fetches records, waiting briefly if there are none.
@@ -344,7 +342,8 @@ impl RangeReader {
 
     /// Drops the records that are still to be skipped.
     pub(crate) fn skip(&mut self, mut fetched: Fetched) -> Fetched {
-        if let Some(left) = self.skips.get_mut(&fetched.partition) {
+        let name = TopicPartition::new(Arc::clone(&fetched.topic), fetched.partition);
+        if let Some(left) = self.skips.get_mut(&name) {
             let skipped = fetched
                 .records
                 .len()
@@ -358,18 +357,16 @@ impl RangeReader {
     /// Tells the user if reading stops before records that an open transaction hides.
     pub(crate) fn report_open_transactions(&self) {
         let blocked = self.blocked.iter();
-        let mut blocked =
-            blocked.filter(|index| self.stop_offset(**index) == self.bounds[index].end);
-        if let Some(index) = blocked.next() {
+        let mut blocked = blocked.filter(|name| self.stops[*name] == self.bounds[*name].end);
+        if let Some(name) = blocked.next() {
             let others = match blocked.count() {
                 0 => String::new(),
                 count => format!(", and records of {}", counted(count, "other partition")),
             };
             notice!(
-                "open transactions hide the records of {}-{index} from offset {}{others}; see \
+                "open transactions hide the records of {name} from offset {}{others}; see \
                  `tailwater transactions list`",
-                self.topic,
-                self.stop_offset(*index)
+                self.stops[name]
             );
         }
     }
@@ -377,30 +374,27 @@ impl RangeReader {
     /// Returns the number of offsets that are still to be read.
     pub(crate) fn offsets_left(&self) -> u64 {
         let stops = self.stops.iter();
-        let left = stops.map(|(index, stop)| stop.saturating_sub(self.position(*index)).max(0));
+        let left = stops.map(|(name, stop)| stop.saturating_sub(self.position(name)).max(0));
         left.map(i64::cast_unsigned).fold(0, u64::saturating_add)
     }
 
     /// Returns the exclusive offset at which reading a partition stops, unless following.
-    pub(crate) fn stop_offset(&self, index: i32) -> i64 {
-        self.stops.get(&index).copied().unwrap_or(0)
+    pub(crate) fn stop_offset(&self, topic: &Arc<str>, partition: i32) -> i64 {
+        let name = TopicPartition::new(Arc::clone(topic), partition);
+        self.stops.get(&name).copied().unwrap_or(0)
     }
 
     /// Returns whether every partition has reached its stop offset. Unless following, finished
     /// partitions are no longer fetched.
     pub(crate) fn is_done(&mut self) -> bool {
-        let done: Vec<i32> = self
-            .stops
-            .iter()
-            .filter(|(index, stop)| self.position(**index) >= **stop)
-            .map(|(index, _)| *index)
-            .collect();
-
-        if !self.follows {
-            for index in &done {
-                self.consumer.drop_partition(&self.topic, *index);
+        let mut is_done = true;
+        for (name, stop) in &self.stops {
+            if self.position(name) < *stop {
+                is_done = false;
+            } else if !self.follows {
+                self.consumer.drop_partition(&name.topic, name.partition);
             }
         }
-        done.len() == self.stops.len()
+        is_done
     }
 }

@@ -1,15 +1,9 @@
-//! Selects the schema registry that a command uses, and encodes the records of `produce --schema`.
+//! Selects the schema registry that a command uses.
 //!
 //! [`RegistryArgs`] is the `--registry-url` flag, from which a command gets its client.
-//! [`EncodeArgs::encoder`] fetches the selected schemas once. The resulting [`RecordEncoder`]
-//! converts each JSON key or value to its schema's wire format.
 
-use anyhow::Context as _;
 use clap::Args;
-use tailwater_client::Record;
-use tailwater_schema::{
-    EncodeOptions, RegisteredSchema, RegistryClient, RegistryError, subject_name,
-};
+use tailwater_schema::{RegistryClient, RegistryError};
 use tailwater_settings::client::{REGISTRY_URL_KEY, Target};
 use tailwater_terminal::Usage;
 
@@ -73,82 +67,5 @@ pub(crate) fn hint(error: &RegistryError) -> Option<&'static str> {
             error_code: 40401, ..
         } => Some("list the existing subjects with `tailwater schemas list`"),
         _ => None,
-    }
-}
-
-/// The arguments with which `produce` encodes records.
-#[derive(Debug, Args)]
-pub(crate) struct EncodeArgs {
-    /// Encode JSON values with the latest schema of the subject TOPIC-value, or with
-    /// --schema=SUBJECT or --schema=ID
-    #[arg(long, value_name = "SUBJECT|ID", num_args = 0..=1, require_equals = true, default_missing_value = "")]
-    schema: Option<String>,
-    /// Encode JSON keys in the same way, by default with the subject TOPIC-key
-    #[arg(long, value_name = "SUBJECT|ID", num_args = 0..=1, require_equals = true, default_missing_value = "")]
-    key_schema: Option<String>,
-    /// Protobuf message of the values [default: the first one in the schema]
-    #[arg(long, value_name = "NAME", requires = "schema")]
-    message: Option<String>,
-    #[command(flatten)]
-    registry: RegistryArgs,
-}
-
-/// Converts JSON keys and values to the wire format of their schemas.
-pub(crate) struct RecordEncoder {
-    key: Option<RegisteredSchema>,
-    value: Option<RegisteredSchema>,
-    value_options: EncodeOptions,
-}
-
-impl EncodeArgs {
-    /// Fetches the selected schemas.
-    pub(crate) fn encoder(&self, topic: &str, target: &Target) -> anyhow::Result<RecordEncoder> {
-        let fetch = |selected: &Option<String>, is_key| {
-            let Some(selected) = selected else {
-                return anyhow::Ok(None);
-            };
-
-            // A number is a schema ID, and any other text is a subject. The bare flag selects the
-            // topic's own subject.
-            let registry = self.registry.client(target)?;
-            Ok(Some(match selected.parse() {
-                Ok(id) => registry.schema(id)?,
-                Err(_) if selected.is_empty() => registry.latest(&subject_name(topic, is_key))?,
-                Err(_) => registry.latest(selected)?,
-            }))
-        };
-
-        Ok(RecordEncoder {
-            key: fetch(&self.key_schema, true)?,
-            value: fetch(&self.schema, false)?,
-            value_options: EncodeOptions {
-                message: self.message.clone(),
-                ..EncodeOptions::default()
-            },
-        })
-    }
-}
-
-impl RecordEncoder {
-    /// Encodes a record's key and value. Null stays null.
-    pub(crate) fn encode(&self, mut record: Record) -> anyhow::Result<Record> {
-        let key_options = EncodeOptions::default();
-        for (name, part, schema, options) in [
-            ("key", &mut record.key, &self.key, &key_options),
-            ("value", &mut record.value, &self.value, &self.value_options),
-        ] {
-            if let (Some(bytes), Some(schema)) = (part, schema) {
-                let context = || {
-                    format!(
-                        "cannot encode the {name} with schema {} (to select another, write \
-                         --schema=SUBJECT with the `=`)",
-                        schema.id
-                    )
-                };
-                let json = std::str::from_utf8(bytes).with_context(context)?;
-                *bytes = schema.encode(json, options).with_context(context)?.into();
-            }
-        }
-        Ok(record)
     }
 }

@@ -5,7 +5,7 @@
 //! group's dead-letter topic. It is *pending* until that copy is written.
 
 use serde_json::json;
-use tailwater_client::{Group, TopicPartition, block_on};
+use tailwater_client::{Committed, Group, TopicPartition, block_on};
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::notice;
 use tailwater_terminal::table::{Column, Row};
@@ -78,11 +78,11 @@ pub(crate) fn rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result
     Ok(rows)
 }
 
-/// Warns if resetting or deleting a group would discard dead letters. Other kinds of group have
-/// none.
-pub(crate) fn warn_of_pending_dead_letters(client: &mut BlockingClient, group: &str) {
+/// Warns if resetting or deleting the offsets of the `affected` partitions would discard dead
+/// letters. Only a share group has dead letters.
+pub(crate) fn warn_of_pending_dead_letters(client: &mut BlockingClient, group: &str, affected: &Committed) {
     for (name, partition) in block_on(client.share_offsets(group)).unwrap_or_default() {
-        if let Some(count @ 1..) = partition.status.map(|status| status.pending_dead_letters) {
+        if affected.contains_key(&name) && let Some(count @ 1..) = partition.status.map(|status| status.pending_dead_letters) {
             notice!(
                 "warning: group {group} has {} in {name}; resetting or deleting that \
                  offset discards them",

@@ -14,7 +14,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use jiff::ZonedDateTime;
 use serde_json::json;
-use tailwater_client::{ConfigChange, ConfigResource, NewTopic, Topic, block_on};
+use tailwater_client::{ConfigChange, ConfigResource, NewTopic, Topic, TopicPartition, block_on};
 use tailwater_metadata::Budget;
 use tailwater_metadata::config::STORAGE_MODE_CONFIG;
 use tailwater_settings::client::BlockingClient;
@@ -32,7 +32,7 @@ use crate::{completions, configs, export, owners};
 /// The `topics` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Topics {
-    /// List topics
+    /// List topics with their partition counts and sizes
     #[command(alias = "ls")]
     List(List),
     /// Show a topic's partitions and changed configurations, or its load
@@ -194,10 +194,14 @@ pub(crate) struct Watch {
     cluster_args: ClusterArgs,
 }
 
-const LIST: [Column; 5] = [
+const LIST: [Column; 6] = [
     Column("topic", "topic name"),
     Column("partitions", "partition count"),
     Column("replicas", "replication factor"),
+    Column(
+        "size_bytes",
+        "size of one replica of all partitions on the local disks, or null if unknown",
+    ),
     Column(
         "unhealthy_partitions",
         "number of offline or under-replicated partitions",
@@ -280,8 +284,9 @@ impl List {
             // Add the column `mirrored_by` only if at least one topic is a mirror.
             let names = Vec::from_iter(shown.clone().map(|topic| &*topic.name));
             let links = block_on(client.mirror_links(&names))?;
+            let sizes = topic_sizes(client, &Vec::from_iter(shown.clone().map(Arc::as_ref)));
             let rows = shown.map(|topic| {
-                let mut row = listed(topic);
+                let mut row = listed(topic, sizes.get(&topic.name).copied());
                 if !links.is_empty() {
                     row.push(json!(links.get(&*topic.name)));
                 }
@@ -293,8 +298,42 @@ impl List {
     }
 }
 
+/// Returns the size in bytes of each topic, which is the sum over the leaders of its partitions. Omits
+/// a topic if the size of any of its partitions is unknown, and tells the user so.
+fn topic_sizes(client: &mut BlockingClient, topics: &[&Topic]) -> BTreeMap<Arc<str>, i64> {
+    // Send one request to each leader, without retries, so that a broker that has just stopped does
+    // not hold up the list.
+    let partitions = topics.iter().flat_map(|topic| &topic.partitions);
+    let leaders = BTreeSet::from_iter(partitions.filter_map(|partition| partition.leader));
+    let mut replica_sizes = BTreeMap::new();
+    for leader in leaders {
+        let response = block_on(client.replica_sizes(leader, None));
+        replica_sizes.insert(leader, response.unwrap_or_default());
+    }
+
+    let mut sizes = BTreeMap::new();
+    for topic in topics {
+        let partition_sizes = topic.partitions.iter().map(|partition| {
+            let name = TopicPartition::new(Arc::clone(&topic.name), partition.index);
+            replica_sizes[&partition.leader?].get(&name)
+        });
+        if let Some(size) = partition_sizes.sum::<Option<i64>>() {
+            sizes.insert(Arc::clone(&topic.name), size);
+        }
+    }
+
+    if sizes.len() < topics.len() {
+        notice!(
+            "the size of {} is unknown: it takes the permission Describe on the cluster, and a \
+             running leader for every partition",
+            counted(topics.len() - sizes.len(), "topic")
+        );
+    }
+    sizes
+}
+
 /// Returns a topic's row of [`LIST`], without the last column.
-fn listed(topic: &Topic) -> Row {
+fn listed(topic: &Topic, size_bytes: Option<i64>) -> Row {
     let unhealthy = topic.partitions.iter().filter(|partition| {
         partition.leader.is_none() || partition.isr.len() < partition.replicas.len()
     });
@@ -303,6 +342,7 @@ fn listed(topic: &Topic) -> Row {
         json!(&*topic.name),
         json!(topic.partitions.len()),
         json!(replicas.map_or(0, |first| first.replicas.len())),
+        json!(size_bytes),
         json!(Some(unhealthy.count()).filter(|count| *count > 0)),
     ]
 }
@@ -466,7 +506,7 @@ impl Trim {
 
         // The reader is used only to resolve the position in each partition.
         let follows = false;
-        let mut reader = RangeReader::begin(client, &self.topic, &requested, follows)?;
+        let mut reader = RangeReader::begin(client, &[&self.topic], &requested, follows)?;
         let mut changes = reader.resolve_offsets(spec)?;
         changes.retain(|change| change.offset > change.log_start_offset);
         Ok(changes)

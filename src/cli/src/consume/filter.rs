@@ -3,6 +3,8 @@
 //! [`Filters::compile`] turns the flags into a [`Filter`] once. The command then calls
 //! [`Filter::apply`] for each record, and the resulting [`Verdict`] says what to print.
 
+use std::borrow::Cow;
+
 use clap::Args;
 use regex::bytes::{Regex, RegexBuilder};
 use tailwater_client::Record;
@@ -10,6 +12,7 @@ use tailwater_jq::Program;
 use tailwater_terminal::Usage;
 
 use super::sample::{Sample, sample_hash};
+use crate::record_part::Part;
 
 /// The filter options of `consume`.
 #[derive(Debug, Args)]
@@ -41,6 +44,9 @@ pub(super) struct Filter {
     key: Option<Regex>,
     inverts: bool,
     jq: Option<Program>,
+    /// The parts that consist of hexadecimal digits. The jq expression gets them as strings, even if
+    /// they would parse as numbers.
+    pub(super) hex_parts: Vec<Part>,
     sample: Option<Sample>,
 }
 
@@ -64,6 +70,15 @@ impl Filters {
         }
     }
 
+    pub(super) fn has_jq(&self) -> bool {
+        self.jq.is_some()
+    }
+
+    /// Returns whether a filter may look at keys.
+    pub(super) fn uses_keys(&self) -> bool {
+        self.grep_key.is_some() || self.has_jq()
+    }
+
     pub(super) fn compile(&self) -> anyhow::Result<Filter> {
         let regex = |text: &Option<String>| -> anyhow::Result<Option<Regex>> {
             let Some(text) = text else { return Ok(None) };
@@ -77,6 +92,7 @@ impl Filters {
             key: regex(&self.grep_key)?,
             inverts: self.invert,
             jq: self.jq.as_deref().map(program).transpose()?,
+            hex_parts: Vec::new(),
             sample: self.sample,
         })
     }
@@ -113,7 +129,7 @@ impl Filter {
         // The hash of the record's position is uniform below 2^32, and the threshold is the sampled
         // fraction of 2^32.
         if let Some(Sample::Fraction(threshold)) = self.sample
-            && sample_hash(partition, record.offset) >= threshold
+            && sample_hash(topic, partition, record.offset) >= threshold
         {
             return Ok(Verdict::Skip);
         }
@@ -121,12 +137,24 @@ impl Filter {
         let Some(program) = &self.jq else {
             return Ok(Verdict::Print);
         };
-        let lines = evaluate(program, topic, partition, record)?;
+        let lines = evaluate(program, topic, partition, &self.quote_hex(record))?;
         if lines.is_empty() {
             Ok(Verdict::Skip)
         } else {
             Ok(Verdict::PrintJqOutput(lines))
         }
+    }
+
+    /// Returns the record with each of the [`Filter::hex_parts`] as a JSON string.
+    fn quote_hex<'a>(&self, record: &'a Record) -> Cow<'a, Record> {
+        let mut quoted = Cow::Borrowed(record);
+        for part in &self.hex_parts {
+            let copy = quoted.to_mut();
+            if let Some(digits) = part.select(&mut copy.key, &mut copy.value) {
+                *digits = [b"\"", &digits[..], b"\""].concat().into();
+            }
+        }
+        quoted
     }
 }
 

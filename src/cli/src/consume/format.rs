@@ -120,6 +120,11 @@ impl Template {
         Ok(Self(parts))
     }
 
+    pub(super) fn uses_keys(&self) -> bool {
+        let mut parts = self.0.iter();
+        parts.any(|part| matches!(part, Part::Key | Part::KeyLength | Part::KafkaKey))
+    }
+
     pub(super) fn write(
         &self,
         out: &mut TerminalSafe<impl Write>,

@@ -1,16 +1,19 @@
-//! `consume`: prints a topic's records up to the end offsets at the time it starts, or follows new
-//! records.
+//! `consume`: prints the records of some topics up to the end offsets at the time it starts, or
+//! follows new records.
 //!
 //! [`Consume::run`] selects one of four ways to read: an offset range, the last records (`--tail`),
 //! a consumer group (`--group`) or a share group (`--share-group`). Each passes its records to a
 //! [`Printer`], which decodes, filters and formats them. A group member commits only the records
 //! that have been printed.
 
+mod decoder;
 mod filter;
 mod format;
+mod printer;
 mod sample;
 mod share;
 
+use std::collections::BTreeSet;
 use std::io::{BufWriter, Write as _};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,10 +21,8 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
 use jiff::ZonedDateTime;
-use tailwater_client::{
-    Error, Fetched, GroupConfig, Member, OffsetQuery, Record, Thread, block_on,
-};
-use tailwater_schema::RecordDecoder;
+use regex::Regex;
+use tailwater_client::{Error, GroupConfig, Member, OffsetQuery, Record, Thread, TopicPartition, block_on};
 use tailwater_settings::client::Target;
 use tailwater_terminal::table::Column;
 use tailwater_terminal::{TerminalSafe, Usage, counted, notice};
@@ -30,10 +31,12 @@ use super::interrupt::Interrupt;
 use super::offset_range::{RangeReader, WAIT, report_reset};
 use super::offsets::{OffsetSpec, Range};
 use super::output::JsonStream;
-use super::registry::RegistryArgs;
-use super::{completions, json, times};
-use filter::{Filter, Filters, Verdict};
+use super::record_part::Part;
+use super::{completions, times};
+use decoder::{DecodeArgs, OutputNeeds};
+use filter::Filters;
 use format::Template;
+use printer::Printer;
 use sample::Reservoir;
 
 /// The output format of `consume`.
@@ -48,17 +51,6 @@ enum Format {
     Jsonl,
     /// Describe the JSON fields
     Help,
-}
-
-/// The formats in which `consume` decodes records that have a schema ID.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Decode {
-    /// Decode, except with --format jsonl, which stays lossless
-    Auto,
-    /// Decode in every format
-    Always,
-    /// Print the bytes as they are
-    Never,
 }
 
 const FIELDS: [Column; 7] = [
@@ -78,9 +70,12 @@ const COMMIT_EVERY: Duration = Duration::from_secs(1);
 /// Arguments of `consume`.
 #[derive(Debug, Args)]
 pub(crate) struct Consume {
-    /// Topic name
-    #[arg(add = completions::topics())]
-    topic: String,
+    /// Topics to read
+    #[arg(value_name = "TOPIC", required_unless_present = "pattern", add = completions::topics())]
+    topics: Vec<String>,
+    /// Read the topics whose whole name matches this regular expression, except internal topics
+    #[arg(short = 'r', long, aliases = ["regex", "include"], value_name = "REGEX")]
+    pattern: Option<String>,
     /// Start offset or range: start, end, -5 (last five), +5 (skip five), 100:200, @-1m:end,
     /// @2026-01-15T14:30
     #[arg(
@@ -103,7 +98,7 @@ pub(crate) struct Consume {
     /// Print the last N records across all partitions, in timestamp order
     #[arg(long, value_name = "N", conflicts_with_all = ["offsets", "last", "at", "group"])]
     tail: Option<usize>,
-    /// Only read these partitions
+    /// Only read these partitions of each topic
     #[arg(
         short,
         long,
@@ -146,131 +141,10 @@ pub(crate) struct Consume {
     /// print.partition, print.headers or key.separator; may be repeated
     #[arg(long, alias = "formatter-property", value_name = "KEY=VALUE", conflicts_with_all = ["format", "template", "jq"])]
     property: Vec<String>,
-    /// Convert Avro, Protobuf and JSON Schema records to JSON, through the schema registry
-    #[arg(long, value_enum, default_value = "auto", value_name = "WHEN")]
-    decode: Decode,
     #[command(flatten)]
-    registry: RegistryArgs,
+    decoding: DecodeArgs,
     #[command(flatten)]
     target: Target,
-}
-
-/// Filters and prints records.
-struct Printer {
-    out: TerminalSafe<BufWriter<std::io::Stdout>>,
-    decoder: RecordDecoder,
-    filter: Filter,
-    template: Option<Template>,
-    format: Format,
-    stream: JsonStream,
-    /// With `--sample N`, the records to print at the end.
-    reservoir: Option<Reservoir>,
-    /// The number of records that `--count` still allows.
-    records_left: Option<u64>,
-    printed: u64,
-    /// Number of records on which the jq expression failed.
-    failed: u64,
-    /// Whether to stop when the jq expression fails. A group member stops, because it would
-    /// otherwise commit past the record.
-    stops_at_failure: bool,
-}
-
-impl Printer {
-    fn has_stopped_at_failure(&self) -> bool {
-        self.stops_at_failure && self.failed > 0
-    }
-
-    /// Prints a record if it passes the filters. Returns `false` once the `--count` limit is
-    /// reached, or to stop at a failure.
-    fn print(&mut self, topic: &str, partition: i32, record: &Record) -> anyhow::Result<bool> {
-        if self.records_left == Some(0) {
-            return Ok(false);
-        }
-
-        // Decode the record. Warn only about the first record that cannot be decoded.
-        let has_warned = self.decoder.first_error().is_some();
-        let record = &*self.decoder.decode(record);
-        if !has_warned && let Some(error) = self.decoder.first_error() {
-            notice!(
-                "warning: cannot decode {topic}-{partition} at offset {}: {error}; such records \
-                 are printed as they are (see --registry-url and --decode)",
-                record.offset
-            );
-        }
-
-        let jq_output = match self.filter.apply(topic, partition, record) {
-            Ok(Verdict::Skip) => return Ok(true),
-            Ok(Verdict::Print) => None,
-            Ok(Verdict::PrintJqOutput(lines)) => Some(lines),
-            // Without a group, keep going, so that one bad record does not hide the rest.
-            Err(error) => {
-                notice!("{topic}-{partition} at offset {}: {error}", record.offset);
-                self.failed += 1;
-                return Ok(!self.stops_at_failure);
-            }
-        };
-
-        match &mut self.reservoir {
-            Some(reservoir) => reservoir.offer(partition, record, jq_output),
-            None => self.write(topic, partition, record, jq_output)?,
-        }
-        Ok(self.records_left != Some(0))
-    }
-
-    /// Writes a record that has passed the filters, or the output of the jq expression for it.
-    fn write(
-        &mut self,
-        topic: &str,
-        partition: i32,
-        record: &Record,
-        jq_output: Option<Vec<u8>>,
-    ) -> anyhow::Result<()> {
-        let out = &mut self.out;
-        if let Some(lines) = jq_output {
-            out.write_all(&lines)?;
-        } else if let Some(template) = &self.template {
-            template.write(out, topic, partition, record)?;
-        } else if matches!(self.format, Format::Json | Format::Jsonl) {
-            self.stream.begin_item(out)?;
-            json::write_record(out, topic, partition, record)?;
-        } else {
-            out.write_all(record.value.as_deref().unwrap_or_default())?;
-            out.write_all(b"\n")?;
-        }
-
-        self.printed += 1;
-        self.records_left = self.records_left.map(|left| left - 1);
-        Ok(())
-    }
-
-    /// Writes the sample, if any, and the end of the output.
-    fn finish(&mut self, topic: &str) -> anyhow::Result<()> {
-        if let Some(reservoir) = self.reservoir.take() {
-            for sampled in reservoir.into_sorted() {
-                self.write(topic, sampled.partition, &sampled.record, sampled.jq_output)?;
-            }
-        }
-        self.stream.finish(&mut self.out)?;
-        Ok(self.out.flush()?)
-    }
-
-    /// Prints the fetched records below offset `below`. If printing must stop, returns the first
-    /// offset that was not consumed.
-    fn print_all(&mut self, fetched: &Fetched, below: i64) -> anyhow::Result<Option<i64>> {
-        let records = fetched.records.iter();
-        for record in records.take_while(|record| record.offset < below) {
-            if !self.print(&fetched.topic, fetched.partition, record)? {
-                // The record on which the jq expression failed must be read again.
-                let next_offset = if self.has_stopped_at_failure() {
-                    record.offset
-                } else {
-                    record.offset + 1
-                };
-                return Ok(Some(next_offset));
-            }
-        }
-        Ok(None)
-    }
 }
 
 fn report_rejected_commit(error: &Error) {
@@ -294,55 +168,98 @@ impl Consume {
             .into());
         }
 
-        let mut printer = Printer {
-            out: TerminalSafe::stdout(BufWriter::with_capacity(64 << 10, std::io::stdout())),
-            decoder: self.decoder()?,
-            filter: self.filters.compile()?,
-            template: self.output_template()?,
-            format: self.format,
-            stream: JsonStream::new(self.format == Format::Json),
-            reservoir: self.reservoir()?,
-            records_left: self.count,
-            printed: 0,
-            failed: 0,
-            stops_at_failure: self.group.is_some() || self.share_group.is_some(),
-        };
         let range = self.range()?;
         if self.follow && range.to.is_some() {
             return Err(Usage("--follow cannot be used with an end offset".to_owned()).into());
         }
+        let names = self.topic_names()?;
+        let topics = Vec::from_iter(names.iter().map(String::as_str));
+        let mut printer = self.printer(&topics)?;
 
         if self.count == Some(0) {
-            // No record may be printed, so do not connect at all.
+            // No record may be printed, so do not read at all.
         } else if let Some(group) = &self.share_group {
-            self.read_as_share_member(group, &mut printer)?;
+            self.read_as_share_member(group, &topics, &mut printer)?;
         } else if let Some(group) = &self.group {
-            self.read_as_member(group, range, &mut printer)?;
+            self.read_as_member(group, &topics, range, &mut printer)?;
         } else if let Some(tail) = self.tail {
-            self.read_tail(tail, &mut printer)?;
+            self.read_tail(&topics, tail, &mut printer)?;
         } else {
-            self.read(self.reader(range)?, &mut printer)?;
+            self.read(self.reader(&topics, range)?, &mut printer)?;
         }
+        printer.finish()?;
 
-        printer.finish(&self.topic)?;
-        if printer.has_stopped_at_failure() {
-            anyhow::bail!(
-                "stopped at the record on which the jq expression failed, without committing it: \
-                 correct the expression, or skip such records with `try (EXPR)`"
-            );
-        }
-
-        let is_end = printer.records_left != Some(0) && !self.follow;
+        let is_end =
+            printer.records_left != Some(0) && !self.follow && !printer.has_stopped_at_failure();
         if is_end && self.filters.sample_count().is_none() {
             notice!(
                 "reached the end after {}; use --follow to wait for more",
                 counted(printer.printed, "record")
             );
         }
-        match printer.failed {
-            0 => Ok(()),
-            failed => anyhow::bail!("the jq expression failed on {}", counted(failed, "record")),
+        printer.check_failures()
+    }
+
+    /// Returns the named topics, and those that match `--pattern` now. The result is not empty.
+    fn topic_names(&self) -> anyhow::Result<BTreeSet<String>> {
+        let mut names = BTreeSet::from_iter(self.topics.iter().cloned());
+        let Some(pattern) = &self.pattern else {
+            return Ok(names);
+        };
+
+        // Compile the pattern alone first, so that an error quotes only the user's text.
+        let whole_name = Regex::new(pattern)
+            .and_then(|_| Regex::new(&format!("^(?:{pattern})$")))
+            .map_err(|error| Usage(error.to_string()))?;
+        let cluster = block_on(self.target.connect()?.describe(None))?;
+        let topics = cluster.topics.values();
+        let matching: Vec<String> = topics
+            .filter(|topic| !topic.is_internal && whole_name.is_match(&topic.name))
+            .map(|topic| topic.name.to_string())
+            .collect();
+        anyhow::ensure!(
+            !matching.is_empty(),
+            "no topic matches `{pattern}`, which must match a whole name, as `orders.*` does; see \
+             `tailwater topics list`"
+        );
+
+        let count = counted(matching.len(), "topic");
+        if self.follow {
+            notice!("the pattern matches {count}; topics that are created later are not read");
+        } else {
+            notice!("the pattern matches {count}");
         }
+        names.extend(matching);
+        Ok(names)
+    }
+
+    fn printer(&self, topics: &[&str]) -> anyhow::Result<Printer> {
+        let template = self.output_template(topics)?;
+        let prints_keys = self.format != Format::Text
+            || template.as_ref().is_some_and(Template::uses_keys);
+        let needs = OutputNeeds {
+            uses_keys: prints_keys || self.filters.uses_keys(),
+            is_lossless: self.format == Format::Jsonl,
+        };
+
+        let mut filter = self.filters.compile()?;
+        let parts = [Part::Key, Part::Value].into_iter();
+        filter.hex_parts = parts.filter(|part| self.decoding.is_hex(*part)).collect();
+
+        Ok(Printer {
+            out: TerminalSafe::stdout(BufWriter::with_capacity(64 << 10, std::io::stdout())),
+            decoder: self.decoding.decoder(&self.target, needs)?,
+            filter,
+            template,
+            format: self.format,
+            stream: JsonStream::new(self.format == Format::Json),
+            reservoir: self.reservoir()?,
+            records_left: self.count,
+            printed: 0,
+            undecodable: 0,
+            jq_failures: 0,
+            stops_at_failure: self.group.is_some() || self.share_group.is_some(),
+        })
     }
 
     fn reservoir(&self) -> Result<Option<Reservoir>, Usage> {
@@ -355,34 +272,39 @@ impl Consume {
         Ok(count.map(Reservoir::new))
     }
 
-    fn decoder(&self) -> anyhow::Result<RecordDecoder> {
-        Ok(RecordDecoder::new(match (self.decode, self.format) {
-            (Decode::Never, _) | (Decode::Auto, Format::Jsonl) => None,
-            (Decode::Auto, _) => self.registry.client_if_known(&self.target)?,
-            (Decode::Always, _) => Some(self.registry.client(&self.target)?),
-        }))
-    }
-
-    /// Returns the format selected by `-f` or `--property`, if any.
-    fn output_template(&self) -> anyhow::Result<Option<Template>> {
-        if self.property.is_empty() {
-            return Ok(self.template.as_deref().map(Template::parse).transpose()?);
+    /// Returns the format selected by `-f` or `--property`, if any. A user who names the encoding of
+    /// keys wants to see them, so the default format then has `print.key=true`.
+    fn output_template(&self, topics: &[&str]) -> anyhow::Result<Option<Template>> {
+        if let Some(template) = &self.template {
+            return Ok(Some(Template::parse(template)?));
         }
-        Template::from_properties(&self.property, || self.timestamp_type()).map(Some)
+
+        let mut properties = self.property.clone();
+        let is_plain = self.format == Format::Text && !self.filters.has_jq();
+        if is_plain && self.decoding.is_explicit(Part::Key) {
+            properties.insert(0, "print.key=true".to_owned());
+        }
+        if properties.is_empty() {
+            return Ok(None);
+        }
+        Template::from_properties(&properties, || self.timestamp_type(topics)).map(Some)
     }
 
-    /// Returns the topic's timestamp type, since a [`Record`] does not carry its own. Assumes
+    /// Returns the topics' timestamp type, since a [`Record`] does not carry its own. Assumes
     /// Kafka's default if the configuration cannot be read, because consumers often lack that
-    /// permission.
-    fn timestamp_type(&self) -> anyhow::Result<&'static str> {
+    /// permission. Returns a neutral label if the topics have different types.
+    fn timestamp_type(&self, topics: &[&str]) -> anyhow::Result<&'static str> {
         let mut client = self.target.connect()?;
-        let configs = block_on(client.configs(&self.topic)).unwrap_or_default();
-        let entry = configs
-            .iter()
-            .find(|config| config.name == "message.timestamp.type");
-        Ok(match entry.and_then(|config| config.value.as_deref()) {
-            Some("LogAppendTime") => "LogAppendTime",
-            _ => "CreateTime",
+        let configs = block_on(client.configs_of(topics)).unwrap_or_default();
+        let entries = configs.values().flatten();
+        let with_append_time = entries.filter(|config| {
+            config.name == "message.timestamp.type"
+                && config.value.as_deref() == Some("LogAppendTime")
+        });
+        Ok(match with_append_time.count() {
+            0 => "CreateTime",
+            count if count == topics.len() => "LogAppendTime",
+            _ => "Timestamp",
         })
     }
 
@@ -418,13 +340,13 @@ impl Consume {
         )?)
     }
 
-    fn reader(&self, range: Range) -> anyhow::Result<RangeReader> {
+    fn reader(&self, topics: &[&str], range: Range) -> anyhow::Result<RangeReader> {
         let client = self.target.connect()?;
         let mut reader = match range.from {
             OffsetSpec::Start if self.follow => {
-                RangeReader::begin_unbounded(client, &self.topic, &self.partition)?
+                RangeReader::begin_unbounded(client, topics, &self.partition)?
             }
-            _ => RangeReader::begin(client, &self.topic, &self.partition, self.follow)?,
+            _ => RangeReader::begin(client, topics, &self.partition, self.follow)?,
         };
         reader.skip_deleted();
         reader.limit_to(range)?;
@@ -438,7 +360,7 @@ impl Consume {
                 let below = if self.follow {
                     i64::MAX
                 } else {
-                    reader.stop_offset(fetched.partition)
+                    reader.stop_offset(&fetched.topic, fetched.partition)
                 };
                 let remaining = reader.skip(fetched);
                 if printer.print_all(&remaining, below)?.is_some() {
@@ -454,27 +376,28 @@ impl Consume {
         Ok(())
     }
 
-    /// Prints the last `tail` records of the topic, in timestamp order.
-    fn read_tail(&self, tail: usize, printer: &mut Printer) -> anyhow::Result<()> {
+    /// Prints the last `tail` records of all the topics together, in timestamp order.
+    fn read_tail(&self, topics: &[&str], tail: usize, printer: &mut Printer) -> anyhow::Result<()> {
         // Any one partition may hold all of the newest records, so read `tail` records from each.
         let from = OffsetSpec::BeforeEnd(u64::try_from(tail).unwrap_or(u64::MAX));
-        let mut reader = self.reader(Range { from, to: None })?;
-        let mut records: Vec<(i32, Record)> = Vec::new();
+        let mut reader = self.reader(topics, Range { from, to: None })?;
+        let mut records: Vec<(TopicPartition, Record)> = Vec::new();
         while !reader.is_done() {
             for fetched in reader.poll()? {
-                let below = reader.stop_offset(fetched.partition);
+                let below = reader.stop_offset(&fetched.topic, fetched.partition);
+                let name = TopicPartition::new(fetched.topic, fetched.partition);
                 let found = fetched
                     .records
                     .into_iter()
                     .filter(|record| record.offset < below);
-                records.extend(found.map(|record| (fetched.partition, record)));
+                records.extend(found.map(|record| (name.clone(), record)));
             }
         }
 
-        records.sort_by_key(|(partition, record)| (record.timestamp, *partition, record.offset));
+        records.sort_by_key(|(name, record)| (record.timestamp, name.clone(), record.offset));
         let first = records.len().saturating_sub(tail);
-        for (partition, record) in records.iter().skip(first) {
-            if !printer.print(&self.topic, *partition, record)? {
+        for (name, record) in records.iter().skip(first) {
+            if !printer.print(&name.topic, name.partition, record)? {
                 return Ok(());
             }
         }
@@ -493,6 +416,7 @@ impl Consume {
     fn read_as_member(
         &self,
         group: &str,
+        topics: &[&str],
         range: Range,
         printer: &mut Printer,
     ) -> anyhow::Result<()> {
@@ -511,11 +435,11 @@ impl Consume {
         let follows = true;
         let reader = RangeReader::begin(
             self.target.connect()?,
-            &self.topic,
+            topics,
             RangeReader::ALL_PARTITIONS,
             follows,
         )?;
-        let topics = [Arc::from(self.topic.as_str())];
+        let topics = Vec::from_iter(topics.iter().copied().map(Arc::from));
         let client = self.target.connect()?;
         let mut config = GroupConfig::new(group);
         config.start = start;
@@ -586,7 +510,7 @@ impl Consume {
             // Stop once every assigned partition has reached its end offset.
             let mut positions = member.positions().iter();
             let at_end =
-                positions.all(|(name, offset)| *offset >= reader.stop_offset(name.partition));
+                positions.all(|(name, offset)| *offset >= reader.stop_offset(&name.topic, name.partition));
             if keep_going && at_end && !self.follow {
                 reader.report_open_transactions();
                 break;

@@ -1,11 +1,13 @@
-//! `consume --sample`: selects records by a hash of their partition and offset, so that every run
-//! selects the same records.
+//! `consume --sample`: selects records by a hash of their topic, partition and offset, so that
+//! every run selects the same records.
 //!
 //! For a percentage, the command prints each record whose hash is below a threshold. For a count N,
 //! it offers every record to a [`Reservoir`], which keeps the N records with the lowest hashes, and
 //! prints those at the end.
 
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hasher as _};
+use std::sync::Arc;
 
 use anyhow::anyhow;
 use bytes::Bytes;
@@ -33,8 +35,12 @@ impl Sample {
 }
 
 /// Hashes a record's position to a uniformly distributed number below 2^32 (splitmix64).
-pub(super) fn sample_hash(partition: i32, offset: i64) -> u64 {
-    let mut mixed = (offset as u64).wrapping_add((partition as u64) << 40);
+pub(super) fn sample_hash(topic: &str, partition: i32, offset: i64) -> u64 {
+    let mut topic_hasher = DefaultHasher::new();
+    topic_hasher.write(topic.as_bytes());
+
+    let position = (offset as u64).wrapping_add((partition as u64) << 40);
+    let mut mixed = position.wrapping_add(topic_hasher.finish());
     mixed = mixed.wrapping_add(0x9e37_79b9_7f4a_7c15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -43,6 +49,7 @@ pub(super) fn sample_hash(partition: i32, offset: i64) -> u64 {
 
 /// A record in a [`Reservoir`].
 pub(super) struct SampledRecord {
+    pub(super) topic: Arc<str>,
     pub(super) partition: i32,
     pub(super) record: Record,
     pub(super) jq_output: Option<Vec<u8>>,
@@ -52,8 +59,8 @@ pub(super) struct SampledRecord {
 /// not matter.
 pub(super) struct Reservoir {
     capacity: usize,
-    /// The records by hash, partition and offset.
-    records: BTreeMap<(u64, i32, i64), SampledRecord>,
+    /// The records by hash, topic, partition and offset.
+    records: BTreeMap<(u64, Arc<str>, i32, i64), SampledRecord>,
 }
 
 impl Reservoir {
@@ -65,9 +72,10 @@ impl Reservoir {
     }
 
     /// Keeps the record if there is room, or in place of a record with a higher hash.
-    pub(super) fn offer(&mut self, partition: i32, record: &Record, jq_output: Option<Vec<u8>>) {
+    pub(super) fn offer(&mut self, topic: &Arc<str>, partition: i32, record: &Record, jq_output: Option<Vec<u8>>) {
         let rank = (
-            sample_hash(partition, record.offset),
+            sample_hash(topic, partition, record.offset),
+ Arc::clone(topic),
             partition,
             record.offset,
         );
@@ -82,6 +90,7 @@ impl Reservoir {
         self.records.insert(
             rank,
             SampledRecord {
+ topic: Arc::clone(topic),
                 partition,
                 record,
                 jq_output,
@@ -95,6 +104,7 @@ impl Reservoir {
         records.sort_by_key(|sampled| {
             (
                 sampled.record.timestamp,
+ Arc::clone(&sampled.topic),
                 sampled.partition,
                 sampled.record.offset,
             )

@@ -1,8 +1,9 @@
-//! `consume --share-group`: reads a topic as one member of a share group (KIP-932).
+//! `consume --share-group`: reads topics as one member of a share group (KIP-932).
 //!
 //! The member acknowledges each record after printing it. A queue has no end offsets to stop at, so
 //! without `--follow` the command ends once no record has arrived for [`IDLE_MAX`].
 
+use std::collections::BTreeSet;
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 use tailwater_settings::client::BlockingClient;
@@ -13,7 +14,8 @@ use tailwater_client::{
 use tailwater_metadata::config::DEAD_LETTER_TOPIC_CONFIG;
 use tailwater_terminal::notice;
 
-use super::{Consume, Printer};
+use super::Consume;
+use super::printer::Printer;
 use crate::interrupt::Interrupt;
 
 /// The most records that are requested in one poll.
@@ -26,13 +28,14 @@ impl Consume {
     pub(super) fn read_as_share_member(
         &self,
         group: &str,
+        topics: &[&str],
         printer: &mut Printer,
     ) -> anyhow::Result<()> {
         let mut client = self.target.connect()?;
-        self.prepare_share_group(&mut client, group)?;
+        self.prepare_share_group(&mut client, group, topics)?;
 
         // Close the consumer even after an error or a signal.
-        let mut consumer = ShareConsumer::new(client, group, &[&self.topic]);
+        let mut consumer = ShareConsumer::new(client, group, topics);
         let interrupt = Interrupt::catch_termination()?;
         let read = self.poll_queue(&mut consumer, &interrupt, printer);
         let closed = block_on(consumer.close());
@@ -40,19 +43,22 @@ impl Consume {
         closed?;
         interrupt.terminate_if_raised();
 
-        // If `--count` or a jq failure ended the reading, records are expected to remain.
+        // If `--count` or a failed record ended the reading, records are expected to remain.
         // Otherwise, tell the user about any that remain.
         if printer.records_left == Some(0) || printer.has_stopped_at_failure() {
             Ok(())
         } else {
-            self.report_unfinished(group)
+            self.report_unfinished(group, topics)
         }
     }
 
-    /// Checks the topic and the group, and applies `--from-beginning` if the group has not read the
-    /// topic yet.
-    fn prepare_share_group(&self, client: &mut BlockingClient, group: &str) -> anyhow::Result<()> {
-        block_on(client.topic(&self.topic))?;
+    /// Checks the topics and the group, and applies `--from-beginning` to the topics that the group
+    /// has not read yet.
+    fn prepare_share_group(&self, client: &mut BlockingClient, group: &str, topics: &[&str]) -> anyhow::Result<()> {
+        block_on(client.describe(Some(topics)))?;
+        for topic in topics {
+            block_on(client.topic(topic))?;
+        }
         if block_on(client.describe_group(group)).is_ok_and(|found| !found.is_share_group()) {
             anyhow::bail!("{group} is not a share group; use --group, or choose another name");
         }
@@ -71,49 +77,61 @@ impl Consume {
 
         // The start position is a setting of the group, and matters only until the group has
         // offsets.
-        let topic = &self.topic;
-        let reset = format!("tailwater groups reset {group} --topic {topic} --to start --yes");
         let start = configs
             .get(RESET_CONFIG)
             .and_then(|config| config.value.as_deref());
         let offsets = block_on(client.share_offsets(group))?;
-        let has_offsets = offsets.keys().any(|partition| *partition.topic == **topic);
-        if has_offsets {
-            if self.from_beginning {
-                notice!(
-                    "share group {group} continues where it stopped; to start again, run `{reset}`"
-                );
-            }
-        } else if self.from_beginning && start != Some("earliest") {
+        let with_offsets = BTreeSet::from_iter(offsets.keys().map(|partition| &*partition.topic));
+        let (started, new): (Vec<&str>, Vec<&str>) = topics
+            .iter()
+            .copied()
+            .partition(|topic| with_offsets.contains(topic));
+        let reset = |topics: &[&str]| {
+            let names = topics.join(",");
+            format!("tailwater groups reset {group} --topic {names} --to start --yes")
+        };
+
+        if self.from_beginning && !started.is_empty() {
+            notice!(
+                "share group {group} continues where it stopped; to start again, run `{}`",
+                reset(&started)
+            );
+        }
+        if new.is_empty() {
+            return Ok(());
+        }
+
+        if self.from_beginning && start != Some("earliest") {
             let change = ConfigChange::Set(RESET_CONFIG.to_owned(), "earliest".to_owned());
             crate::configs::alter(client, &resource, &[change], false)?;
         } else if start == Some("latest") {
             notice!(
-                "share group {group} starts at the end of {topic}; for older records, run \
-                 `{reset}`"
+                "share group {group} starts at the end of {}; for older records, run `{}`",
+                new.join(", "),
+                reset(&new)
             );
         }
         Ok(())
     }
 
     /// Reports the records that remain although no more arrive. Fails if a partition has no leader.
-    fn report_unfinished(&self, group: &str) -> anyhow::Result<()> {
+    fn report_unfinished(&self, group: &str, topics: &[&str]) -> anyhow::Result<()> {
         let mut client = self.target.connect()?;
-        if let Some(offline) = block_on(client.topic(&self.topic))?
-            .partitions
-            .iter()
-            .find(|partition| partition.leader.is_none())
-        {
-            anyhow::bail!(
-                "{}-{} has no leader, so its records were not read",
-                self.topic,
-                offline.index
-            );
+        block_on(client.describe(Some(topics)))?;
+        for name in topics {
+            let topic = block_on(client.topic(name))?;
+            let mut partitions = topic.partitions.iter();
+            if let Some(offline) = partitions.find(|partition| partition.leader.is_none()) {
+                anyhow::bail!(
+                    "{name}-{} has no leader, so its records were not read",
+                    offline.index
+                );
+            }
         }
 
         let offsets = block_on(client.share_offsets(group))?.into_iter();
         let lag: i64 = offsets
-            .filter(|(partition, _)| *partition.topic == *self.topic)
+            .filter(|(partition, _)| topics.contains(&&*partition.topic))
             .map(|(_, offset)| offset.lag.max(0))
             .sum();
         if lag > 0 {

@@ -21,9 +21,9 @@ use crate::json::InputRecord;
 use crate::tool_properties::ToolProperties;
 use tailwater_analytics_api::ValueTemplate;
 
-/// Maximum line length: above the largest record that fits a broker's default
+/// Maximum size of a line or a whole file: above the largest record that fits a broker's default
 /// `socket.request.max.bytes`.
-const LINE_BYTES_MAX: usize = 128 << 20;
+const RECORD_BYTES_MAX: usize = 128 << 20;
 
 /// The parts of a line.
 #[derive(Debug, PartialEq, Eq)]
@@ -116,6 +116,26 @@ trait Source: Read + AsFd {}
 
 impl<T: Read + AsFd> Source for T {}
 
+/// Opens `file`, or standard input.
+fn open(file: Option<&Path>) -> anyhow::Result<Box<dyn Source>> {
+    Ok(match file {
+        Some(path) => Box::new(File::open(path).with_context(|| path.display().to_string())?),
+        None => Box::new(std::io::stdin()),
+    })
+}
+
+/// Reads all of `file`, or of standard input, as one value.
+pub(super) fn read_whole(file: Option<&Path>) -> anyhow::Result<Bytes> {
+    let mut value = Vec::new();
+    let mut limited = open(file)?.take(RECORD_BYTES_MAX as u64 + 1);
+    limited.read_to_end(&mut value).context("cannot read the input")?;
+    anyhow::ensure!(
+        value.len() <= RECORD_BYTES_MAX,
+        "the input exceeds the limit of {RECORD_BYTES_MAX} bytes for one record"
+    );
+    Ok(value.into())
+}
+
 /// Records read from a stream, one per line.
 pub(super) struct Lines {
     from: Box<dyn Source>,
@@ -144,10 +164,7 @@ impl Lines {
         format: Option<LineFormat>,
         count: Option<u64>,
     ) -> anyhow::Result<Self> {
-        let from: Box<dyn Source> = match file {
-            Some(path) => Box::new(File::open(path).with_context(|| path.display().to_string())?),
-            None => Box::new(std::io::stdin()),
-        };
+        let from = open(file)?;
         let metadata = File::from(from.as_fd().try_clone_to_owned()?).metadata()?;
         Ok(Self {
             from,
@@ -200,9 +217,9 @@ impl Lines {
         self.buffer.drain(..self.at);
         self.seen -= self.at;
         self.at = 0;
-        if self.buffer.len() > LINE_BYTES_MAX {
+        if self.buffer.len() > RECORD_BYTES_MAX {
             let number = self.number + 1;
-            anyhow::bail!("line {number} exceeds the limit of {LINE_BYTES_MAX} bytes");
+            anyhow::bail!("line {number} exceeds the limit of {RECORD_BYTES_MAX} bytes");
         }
 
         let buffered = self.buffer.len();

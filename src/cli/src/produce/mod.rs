@@ -1,9 +1,10 @@
-//! `produce`: sends a single value, lines of text, JSON records or generated values.
+//! `produce`: sends a single value, a file, lines of text, JSON records or generated values.
 //!
 //! [`Produce::run`] takes records from an [`Input`] and passes them to a batching producer. It
 //! flushes the producer whenever it is about to wait, for the rate limit or for more input, so that
 //! a record that is typed by hand is delivered at once.
 
+mod encoder;
 mod input;
 
 use std::sync::Arc;
@@ -23,10 +24,10 @@ use super::completions;
 use super::latency::print_waterfall;
 use super::nodes::{NodeArgs, Nodes};
 use super::output::Output;
-use super::registry::{EncodeArgs, RecordEncoder};
 use crate::json::InputRecord;
 use crate::unoptimized;
-use input::{Input, LineFormat, Lines};
+use encoder::{EncodeArgs, RecordEncoder};
+use input::{Input, LineFormat, Lines, read_whole};
 
 use tailwater_analytics_api::ValueTemplate;
 
@@ -45,13 +46,15 @@ const COLUMNS: [Column; 4] = [
     Column("offset", "offset of a single record, unless --acks is 0"),
 ];
 
-/// The format of input lines.
+/// The format of standard input or `--file`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum InputFormat {
     /// Each line is a value
     Text,
     /// Each line is a JSON record, as printed by `consume --format jsonl`
     Jsonl,
+    /// The whole input is one value, byte for byte
+    Whole,
 }
 
 /// Arguments of `produce`.
@@ -65,7 +68,7 @@ pub(crate) struct Produce {
     /// Record value, in place of the argument
     #[arg(short = 'm', value_name = "VALUE", allow_negative_numbers = true, conflicts_with_all = ["value", "file", "input", "line_format", "property", "template", "null"])]
     flag_value: Option<String>,
-    /// Read lines from this file instead of standard input
+    /// Read this file instead of standard input
     #[arg(long, value_name = "FILE", conflicts_with = "value")]
     file: Option<std::path::PathBuf>,
     /// Input format [default: text]
@@ -85,7 +88,7 @@ pub(crate) struct Produce {
     #[arg(long, conflicts_with_all = ["value", "file", "input", "template"])]
     null: bool,
     /// Record key
-    #[arg(short, long)]
+    #[arg(short, long, allow_negative_numbers = true)]
     key: Option<String>,
     /// Record header; may be repeated, also with the same name
     #[arg(short = 'H', long, value_name = "NAME=VALUE")]
@@ -226,13 +229,17 @@ impl Produce {
             });
         }
 
+        if self.input == Some(InputFormat::Whole) {
+            return Ok(repeated(Some(read_whole(self.file.as_deref())?)));
+        }
+
         // The input consists of lines. Other tools use `--format` for the format of the input, so
         // reject that flag unless the input format is given too.
         let has_input_format =
             self.input.is_some() || self.line_format.is_some() || !self.property.is_empty();
         if !has_input_format && self.prints_summary() {
             let text = "--format applies to the output: name the format of the input too, with \
-                        --input text or --input jsonl";
+                        --input text, jsonl or whole";
             return Err(Usage(text.to_owned()).into());
         }
 
@@ -388,7 +395,7 @@ impl Produce {
     }
 }
 
-/// Reads the next record, and encodes it with the selected schemas.
+/// Reads the next record, and encodes its key and value.
 fn next_encoded(
     input: &mut Input,
     defaults: &Record,
