@@ -244,6 +244,15 @@ mod tests {
             ("groups delete g --group -y", "groups delete g --group -y"),
             ("produce t -- --topic x", "produce t -- --topic x"),
             ("--no-color topic ls", "topics list --no-color"),
+            ("consume t -f", "consume t --follow"),
+            ("consume -f --topic t", "consume t --follow"),
+            ("consume t -f -%s -n 1", "consume t -f -%s -n 1"),
+            ("consume t -f --sample=1%", "consume t --follow --sample=1%"),
+            ("produce t -f", "produce t -f"),
+            (
+                "consume t --show-keys",
+                "consume t --property=print.key=true",
+            ),
             ("link ls", "links list"),
             ("-P prod topic ls", "topics list -P prod"),
             (

@@ -21,7 +21,7 @@ use tailwater_client::kafka_protocol::protocol::StrBytes;
 use tailwater_client::{
     Committed, Error, ErrorCode, OffsetQuery, TopicPartition, block_on, topic_name,
 };
-use tailwater_security::acl::Operation;
+use tailwater_security::Operation;
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::table::Column;
 use tailwater_terminal::{Usage, counted, notice};
@@ -72,7 +72,14 @@ pub(crate) struct Reset {
     #[arg(short, long, alias = "topics", add = completions::topics())]
     topic: Vec<String>,
     /// Only reset these partitions of the topics
-    #[arg(short, long, alias = "partitions", value_name = "N,...", value_delimiter = ',', requires = "topic")]
+    #[arg(
+        short,
+        long,
+        alias = "partitions",
+        value_name = "N,...",
+        value_delimiter = ',',
+        requires = "topic"
+    )]
     partition: Vec<i32>,
     /// Reset all partitions with committed offsets, which is the default
     #[arg(long, hide = true, conflicts_with_all = ["topic", "partition"])]
@@ -92,7 +99,13 @@ pub(crate) struct DeleteOffsets {
     #[arg(short, long, alias = "topics", required = true, add = completions::topics())]
     topic: Vec<String>,
     /// Only delete the offsets of these partitions of the topics
-    #[arg(short, long, alias = "partitions", value_name = "N,...", value_delimiter = ',')]
+    #[arg(
+        short,
+        long,
+        alias = "partitions",
+        value_name = "N,...",
+        value_delimiter = ','
+    )]
     partition: Vec<i32>,
     #[command(flatten)]
     execute: Execute,
@@ -423,7 +436,8 @@ impl DeleteOffsets {
         let mut codes = ErrorCodes::new();
         for topic in &response.topics {
             for partition in &topic.partitions {
-                let name = TopicPartition::new(Arc::from(&*topic.name.0), partition.partition_index);
+                let name =
+                    TopicPartition::new(Arc::from(&*topic.name.0), partition.partition_index);
                 codes.insert(name, partition.error_code);
             }
         }

@@ -15,8 +15,8 @@ use tailwater_client::{
     Committed, Consumer, Group, Lag, OffsetLookup, OffsetQuery, TopicPartition, block_on, now_ms,
 };
 use tailwater_settings::client::BlockingClient;
-use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::notice;
+use tailwater_terminal::table::{Column, Row};
 
 use crate::dry_run::Execute;
 use crate::group_offsets::{DeleteOffsets, Reset};

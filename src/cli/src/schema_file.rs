@@ -148,10 +148,11 @@ impl SchemaArgs {
         let mut mapping = self.mapping(part);
         let mut indexes = Vec::new();
         if schema.schema_type() == SchemaType::Protobuf {
-            let message = select_message(&schema, mapping.message.as_deref()).map_err(|reason| {
-                let flag = message_flag(part);
-                Usage(format!("{} {reason}; see {flag}", path.display()))
-            })?;
+            let message =
+                select_message(&schema, mapping.message.as_deref()).map_err(|reason| {
+                    let flag = message_flag(part);
+                    Usage(format!("{} {reason}; see {flag}", path.display()))
+                })?;
             indexes = encode_indexes(&message.path);
             mapping.message = Some(message.name);
         }
@@ -229,7 +230,11 @@ impl Imports {
             if !self.visited.insert(name.clone()) {
                 continue;
             }
-            check_limit("the number of imports", self.visited.len(), DEPENDENCIES_MAX)?;
+            check_limit(
+                "the number of imports",
+                self.visited.len(),
+                DEPENDENCIES_MAX,
+            )?;
 
             let mut candidates = directories.iter().map(|directory| directory.join(&name));
             let Some(path) = candidates.find(|path| path.is_file()) else {

@@ -80,9 +80,15 @@ pub(crate) fn rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result
 
 /// Warns if resetting or deleting the offsets of the `affected` partitions would discard dead
 /// letters. Only a share group has dead letters.
-pub(crate) fn warn_of_pending_dead_letters(client: &mut BlockingClient, group: &str, affected: &Committed) {
+pub(crate) fn warn_of_pending_dead_letters(
+    client: &mut BlockingClient,
+    group: &str,
+    affected: &Committed,
+) {
     for (name, partition) in block_on(client.share_offsets(group)).unwrap_or_default() {
-        if affected.contains_key(&name) && let Some(count @ 1..) = partition.status.map(|status| status.pending_dead_letters) {
+        if affected.contains_key(&name)
+            && let Some(count @ 1..) = partition.status.map(|status| status.pending_dead_letters)
+        {
             notice!(
                 "warning: group {group} has {} in {name}; resetting or deleting that \
                  offset discards them",

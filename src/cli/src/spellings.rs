@@ -4,6 +4,7 @@
 //! - connection and output flags before the subcommand: `-b HOST topics list`;
 //! - a flag in place of a subcommand: `topics --list`;
 //! - a flag in place of an argument: `consume --topic orders`;
+//! - another name for an option of `consume`: `consume orders --show-keys -f`;
 //! - a flag in place of a topic configuration: `topics alter orders --retention-ms 1000`;
 //! - a command that another tool has in another place: `topic consume`.
 //!
@@ -50,6 +51,13 @@ const MOVED_COMMANDS: [(&str, &str, &str); 10] = [
 
 /// The commands whose counterparts among Kafka's tools take their action as a flag.
 const WITH_ACTION_FLAGS: [&str; 4] = ["topics", "groups", "configs", "acls"];
+
+/// Flags of `consume` that other brokers have, and the option that each stands for.
+const CONSUME_FLAGS: [(&str, &str); 3] = [
+    ("--show-keys", "--property=print.key=true"),
+    ("--show-offsets", "--property=print.offset=true"),
+    ("--show-timestamps", "--property=print.timestamp=true"),
+];
 
 /// Flags of Kafka's tools, and the IDs of the first argument that each can stand for.
 const ARGUMENT_FLAGS: [(&str, [&str; 2]); 3] = [
@@ -130,6 +138,10 @@ pub fn canonical_arguments(root: &Command, arguments: Vec<OsString>) -> Vec<OsSt
         path.push("config".into());
     }
 
+    if command.get_name() == "consume" {
+        rewrite_consume_flags(&mut rest);
+    }
+
     path.extend(take_argument_flags(command, &mut rest));
     path.into_iter().chain(shared).chain(rest).collect()
 }
@@ -194,6 +206,27 @@ fn moved_command<'a>(root: &'a Command, parent: &str, name: &str) -> Option<&'a 
     let (_, _, moved) =
         all.find(|(old_parent, old_name, _)| (*old_parent, *old_name) == (parent, name))?;
     root.find_subcommand(moved)
+}
+
+/// Replaces the [`CONSUME_FLAGS`], and a `-f` that has no format string, which means `--follow`.
+fn rewrite_consume_flags(rest: &mut VecDeque<OsString>) {
+    // A format string may start with a dash too, but a flag's name has no placeholder.
+    let is_flag = |word: &OsString| {
+        let name = word.as_encoded_bytes().split(|byte| *byte == b'=').next();
+        name.is_some_and(|name| name.starts_with(b"-") && !name.contains(&b'%'))
+    };
+
+    for index in 0..rest.len() {
+        let word = &rest[index];
+        if word == "--" {
+            return;
+        }
+        if word == "-f" && rest.get(index + 1).is_none_or(is_flag) {
+            rest[index] = "--follow".into();
+        } else if let Some((_, option)) = CONSUME_FLAGS.iter().find(|(flag, _)| word == flag) {
+            rest[index] = option.into();
+        }
+    }
 }
 
 /// Moves the leading shared flags and their values from `rest` to `shared`.

@@ -249,7 +249,9 @@ impl Detector {
             response => response,
         };
         if input.id_header().is_some() || self.check.is_schema_id(prefix, has_schema)? {
-            let json = self.mapping.decode(&registry.schema(id)?.schema, &payload)?;
+            let json = self
+                .mapping
+                .decode(&registry.schema(id)?.schema, &payload)?;
             return Ok(Some(json));
         }
 
@@ -314,7 +316,9 @@ impl RecordDecoder {
                 bytes,
             };
             let text = conversion.decode(&input);
-            if let Some(text) = text.with_context(|| format!("cannot decode {}", input.describe()))? {
+            if let Some(text) =
+                text.with_context(|| format!("cannot decode {}", input.describe()))?
+            {
                 let copy = decoded.to_mut();
                 *part.select(&mut copy.key, &mut copy.value) = Some(text.into());
             }

@@ -22,7 +22,9 @@ use anyhow::Context as _;
 use clap::{Args, ValueEnum};
 use jiff::ZonedDateTime;
 use regex::Regex;
-use tailwater_client::{Error, GroupConfig, Member, OffsetQuery, Record, Thread, TopicPartition, block_on};
+use tailwater_client::{
+    Error, GroupConfig, Member, OffsetQuery, Record, Thread, TopicPartition, block_on,
+};
 use tailwater_settings::client::Target;
 use tailwater_terminal::table::Column;
 use tailwater_terminal::{TerminalSafe, Usage, counted, notice};
@@ -135,11 +137,16 @@ pub(crate) struct Consume {
     format: Format,
     /// kcat format string: %s value, %k key, %o offset, %p partition, %t topic, %T timestamp, %h
     /// headers, %S value length, %K key length
-    #[arg(short = 'f', value_name = "FORMAT", conflicts_with = "format")]
+    #[arg(
+        short = 'f',
+        value_name = "FORMAT",
+        conflicts_with = "format",
+        allow_hyphen_values = true
+    )]
     template: Option<String>,
     /// kafka-console-consumer property: print.key, print.value, print.timestamp, print.offset,
     /// print.partition, print.headers or key.separator; may be repeated
-    #[arg(long, alias = "formatter-property", value_name = "KEY=VALUE", conflicts_with_all = ["format", "template", "jq"])]
+    #[arg(long, alias = "formatter-property", value_name = "KEY=VALUE", conflicts_with_all = ["template", "jq"])]
     property: Vec<String>,
     #[command(flatten)]
     decoding: DecodeArgs,
@@ -235,8 +242,8 @@ impl Consume {
 
     fn printer(&self, topics: &[&str]) -> anyhow::Result<Printer> {
         let template = self.output_template(topics)?;
-        let prints_keys = self.format != Format::Text
-            || template.as_ref().is_some_and(Template::uses_keys);
+        let prints_keys =
+            self.format != Format::Text || template.as_ref().is_some_and(Template::uses_keys);
         let needs = OutputNeeds {
             uses_keys: prints_keys || self.filters.uses_keys(),
             is_lossless: self.format == Format::Jsonl,
@@ -279,9 +286,17 @@ impl Consume {
             return Ok(Some(Template::parse(template)?));
         }
 
+        // JSON has every field, so it already satisfies a request to print one.
+        if self.format != Format::Text {
+            let adds_field = |text: &String| text.starts_with("print.") && text.ends_with("=true");
+            if !self.property.iter().all(adds_field) {
+                return Err(Usage("--property applies only to --format text".to_owned()).into());
+            }
+            return Ok(None);
+        }
+
         let mut properties = self.property.clone();
-        let is_plain = self.format == Format::Text && !self.filters.has_jq();
-        if is_plain && self.decoding.is_explicit(Part::Key) {
+        if !self.filters.has_jq() && self.decoding.is_explicit(Part::Key) {
             properties.insert(0, "print.key=true".to_owned());
         }
         if properties.is_empty() {
@@ -296,7 +311,7 @@ impl Consume {
     fn timestamp_type(&self, topics: &[&str]) -> anyhow::Result<&'static str> {
         let mut client = self.target.connect()?;
         let configs = block_on(client.configs_of(topics)).unwrap_or_default();
-        let entries = configs.values().flatten();
+        let entries = configs.values().flatten().flatten();
         let with_append_time = entries.filter(|config| {
             config.name == "message.timestamp.type"
                 && config.value.as_deref() == Some("LogAppendTime")
@@ -509,8 +524,8 @@ impl Consume {
 
             // Stop once every assigned partition has reached its end offset.
             let mut positions = member.positions().iter();
-            let at_end =
-                positions.all(|(name, offset)| *offset >= reader.stop_offset(&name.topic, name.partition));
+            let at_end = positions
+                .all(|(name, offset)| *offset >= reader.stop_offset(&name.topic, name.partition));
             if keep_going && at_end && !self.follow {
                 reader.report_open_transactions();
                 break;

@@ -51,7 +51,12 @@ impl Printer {
 
     /// Prints a record if it passes the filters. Returns `false` once the `--count` limit is
     /// reached, or to stop at a failure.
-    pub(super) fn print(&mut self, topic: &Arc<str>, partition: i32, record: &Record) -> anyhow::Result<bool> {
+    pub(super) fn print(
+        &mut self,
+        topic: &Arc<str>,
+        partition: i32,
+        record: &Record,
+    ) -> anyhow::Result<bool> {
         if self.records_left == Some(0) {
             return Ok(false);
         }
@@ -118,7 +123,12 @@ impl Printer {
     pub(super) fn finish(&mut self) -> anyhow::Result<()> {
         if let Some(reservoir) = self.reservoir.take() {
             for sampled in reservoir.into_sorted() {
-                self.write(&sampled.topic, sampled.partition, &sampled.record, sampled.jq_output)?;
+                self.write(
+                    &sampled.topic,
+                    sampled.partition,
+                    &sampled.record,
+                    sampled.jq_output,
+                )?;
             }
         }
         self.stream.finish(&mut self.out)?;
@@ -155,7 +165,11 @@ impl Printer {
 
     /// Prints the fetched records below offset `below`. If printing must stop, returns the first
     /// offset that was not consumed.
-    pub(super) fn print_all(&mut self, fetched: &Fetched, below: i64) -> anyhow::Result<Option<i64>> {
+    pub(super) fn print_all(
+        &mut self,
+        fetched: &Fetched,
+        below: i64,
+    ) -> anyhow::Result<Option<i64>> {
         let records = fetched.records.iter();
         for record in records.take_while(|record| record.offset < below) {
             if !self.print(&fetched.topic, fetched.partition, record)? {
@@ -171,4 +185,3 @@ impl Printer {
         Ok(None)
     }
 }
-

@@ -6,7 +6,6 @@
 //! prints those at the end.
 
 use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hasher as _};
 use std::sync::Arc;
 
 use anyhow::anyhow;
@@ -36,11 +35,14 @@ impl Sample {
 
 /// Hashes a record's position to a uniformly distributed number below 2^32 (splitmix64).
 pub(super) fn sample_hash(topic: &str, partition: i32, offset: i64) -> u64 {
-    let mut topic_hasher = DefaultHasher::new();
-    topic_hasher.write(topic.as_bytes());
+    // Hash the topic (FNV-1a), so that the same offsets are not selected in every topic.
+    let mut topic_hash: u64 = 0xcbf2_9ce4_8422_2325;
+    for byte in topic.bytes() {
+        topic_hash = (topic_hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+    }
 
     let position = (offset as u64).wrapping_add((partition as u64) << 40);
-    let mut mixed = position.wrapping_add(topic_hasher.finish());
+    let mut mixed = position.wrapping_add(topic_hash);
     mixed = mixed.wrapping_add(0x9e37_79b9_7f4a_7c15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -72,10 +74,16 @@ impl Reservoir {
     }
 
     /// Keeps the record if there is room, or in place of a record with a higher hash.
-    pub(super) fn offer(&mut self, topic: &Arc<str>, partition: i32, record: &Record, jq_output: Option<Vec<u8>>) {
+    pub(super) fn offer(
+        &mut self,
+        topic: &Arc<str>,
+        partition: i32,
+        record: &Record,
+        jq_output: Option<Vec<u8>>,
+    ) {
         let rank = (
             sample_hash(topic, partition, record.offset),
- Arc::clone(topic),
+            Arc::clone(topic),
             partition,
             record.offset,
         );
@@ -90,7 +98,7 @@ impl Reservoir {
         self.records.insert(
             rank,
             SampledRecord {
- topic: Arc::clone(topic),
+                topic: Arc::clone(topic),
                 partition,
                 record,
                 jq_output,
@@ -104,7 +112,7 @@ impl Reservoir {
         records.sort_by_key(|sampled| {
             (
                 sampled.record.timestamp,
- Arc::clone(&sampled.topic),
+                Arc::clone(&sampled.topic),
                 sampled.partition,
                 sampled.record.offset,
             )

@@ -54,7 +54,12 @@ impl Consume {
 
     /// Checks the topics and the group, and applies `--from-beginning` to the topics that the group
     /// has not read yet.
-    fn prepare_share_group(&self, client: &mut BlockingClient, group: &str, topics: &[&str]) -> anyhow::Result<()> {
+    fn prepare_share_group(
+        &self,
+        client: &mut BlockingClient,
+        group: &str,
+        topics: &[&str],
+    ) -> anyhow::Result<()> {
         block_on(client.describe(Some(topics)))?;
         for topic in topics {
             block_on(client.topic(topic))?;

@@ -128,7 +128,9 @@ fn open(file: Option<&Path>) -> anyhow::Result<Box<dyn Source>> {
 pub(super) fn read_whole(file: Option<&Path>) -> anyhow::Result<Bytes> {
     let mut value = Vec::new();
     let mut limited = open(file)?.take(RECORD_BYTES_MAX as u64 + 1);
-    limited.read_to_end(&mut value).context("cannot read the input")?;
+    limited
+        .read_to_end(&mut value)
+        .context("cannot read the input")?;
     anyhow::ensure!(
         value.len() <= RECORD_BYTES_MAX,
         "the input exceeds the limit of {RECORD_BYTES_MAX} bytes for one record"

@@ -64,6 +64,7 @@ pub(crate) struct Produce {
     #[arg(add = completions::topics())]
     topic: String,
     /// Record value. If omitted, each line of standard input is a record
+    #[arg(allow_negative_numbers = true)]
     value: Option<String>,
     /// Record value, in place of the argument
     #[arg(short = 'm', value_name = "VALUE", allow_negative_numbers = true, conflicts_with_all = ["value", "file", "input", "line_format", "property", "template", "null"])]
