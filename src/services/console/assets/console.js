@@ -1,5 +1,5 @@
-// Adds refresh, search, dialogs, chart values, the live tail and the theme switch to pages that the server renders.
-// The only markup that it inserts comes from the server's templates.
+// Adds refresh, search, dialogs, chart values, the live tail, the menu button and the theme switch to pages that the server
+// renders. The only markup that it inserts comes from the server's templates.
 "use strict";
 
 const REFRESH_MS = 5000;
@@ -38,6 +38,14 @@ async function load(url, options = {}) {
 on("click", "#theme", () => {
   const isDark = root.dataset.theme ? root.dataset.theme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
   localStorage.theme = root.dataset.theme = isDark ? "light" : "dark";
+});
+
+on("click", "#menu", (button) => (button.ariaExpanded = button.ariaExpanded !== "true"));
+
+// Following the link could load the page again, which would lose a query's result.
+on("click", "#skip", (link, event) => {
+  event.preventDefault();
+  find("#content").focus();
 });
 
 // Refresh

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tailwater_client::Address;
 use tailwater_security::tls::Secret;
 
-use crate::{OidcConfig, PublicUrl};
+use crate::{Masks, OidcConfig, PublicUrl};
 
 /// The cluster that the console shows, and how it is served.
 #[derive(Debug, Clone)]
@@ -39,6 +39,10 @@ pub struct ConsoleConfig {
     pub trusted_proxies: tailwater_service::TrustedProxies,
     /// Whether users can read and produce records.
     pub shows_messages: bool,
+    /// Whether the console rejects every change, whatever the user's ACLs allow.
+    pub is_read_only: bool,
+    /// The fields of records that no user may see.
+    pub masks: Masks,
     /// The version shown on every page.
     pub version: &'static str,
 }

@@ -187,6 +187,28 @@ impl Console {
         }
     }
 
+    /// Fails if the console is read-only.
+    pub(crate) fn check_allows_changes(&self) -> Result<()> {
+        if self.config.is_read_only {
+            return Err(ConsoleError::Disabled(
+                "This console is read-only, because it was started with `--console-read-only`.",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns why the errors of jobs and connectors are hidden, if they are. They can quote
+    /// records, in a form that no mask applies to.
+    pub(crate) fn why_errors_are_hidden(&self) -> Option<&'static str> {
+        if !self.config.shows_messages {
+            Some("It may quote a message, which this console shows only with `--console-messages`.")
+        } else if !self.config.masks.is_empty() {
+            Some("It may quote a field that this console masks.")
+        } else {
+            None
+        }
+    }
+
     /// Opens a new Kafka client as the session's user.
     pub(crate) async fn connect(
         &self,
@@ -375,6 +397,8 @@ pub(crate) mod tests {
             oidc: None,
             trusted_proxies: Default::default(),
             shows_messages: false,
+            is_read_only: false,
+            masks: Default::default(),
             version: "",
         }
     }

@@ -2,11 +2,14 @@
 //!
 //! The *sampler*, a background task that polls the brokers' admin APIs, records the series, and the
 //! pages chart them. All users share the series, so a page may read a series only if the broker
-//! lets the page's user describe its topic, group or cluster.
+//! lets the page's user describe its topic, group or cluster, or the analytics service shows that
+//! user its job.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, Ordering};
+
+use tailwater_analytics_api::Job;
 use tailwater_client::now_ms;
 
 use crate::lock;
@@ -98,6 +101,18 @@ pub(crate) enum Rate {
     RecordsOut,
 }
 
+/// A number in a job's status.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum JobMetric {
+    /// The lag in records.
+    Lag,
+    /// The lag in bytes of a database's log.
+    SourceLagBytes,
+    /// The counters of records.
+    Written,
+    Rejected,
+}
+
 /// All shared series.
 pub(crate) struct History {
     pub(crate) cluster_rates: SeriesStore<Rate>,
@@ -110,6 +125,8 @@ pub(crate) struct History {
     pub(crate) topic_lag: SeriesStore<(String, String)>,
     /// Lag in records by group, topic and partition, recorded while a user views the group.
     pub(crate) partition_lag: SeriesStore<(String, String, i32)>,
+    /// The statuses of jobs, by job ID.
+    pub(crate) jobs: SeriesStore<(String, JobMetric)>,
     pub(crate) coverage: Mutex<Coverage>,
     /// The errors of the last poll of the admin APIs.
     pub(crate) admin_errors: Mutex<Vec<String>>,
@@ -145,11 +162,29 @@ impl History {
             produce_latency: SeriesStore::new(),
             topic_lag: SeriesStore::new(),
             partition_lag: SeriesStore::new(),
+            jobs: SeriesStore::new(),
             coverage: Mutex::default(),
             admin_errors: Mutex::default(),
             has_unoptimized_broker: Mutex::default(),
             last_viewed_ms: AtomicI64::new(now_ms()),
         }
+    }
+
+    /// Records the current statuses of jobs. A lag that a job has not reported is left out.
+    pub(crate) fn record_jobs<'a>(&self, jobs: impl IntoIterator<Item = &'a Job>) {
+        let mut values = Vec::new();
+        for Job { id, status, .. } in jobs {
+            let mut add = |metric, value| values.push(((id.clone(), metric), value));
+            add(JobMetric::Written, status.records_written as f64);
+            add(JobMetric::Rejected, status.records_rejected as f64);
+            if !status.partitions.is_empty() {
+                add(JobMetric::Lag, status.lag() as f64);
+            }
+            if let Some(bytes) = status.source.as_ref().and_then(|source| source.lag_bytes()) {
+                add(JobMetric::SourceLagBytes, bytes as f64);
+            }
+        }
+        self.jobs.record(now_ms(), values);
     }
 
     pub(crate) fn mark_viewed(&self) {

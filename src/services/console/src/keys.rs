@@ -20,6 +20,20 @@ pub(crate) const KEYS: &[Key] = &[
               playground enables it.",
     },
     Key {
+        name: "console-read-only",
+        shape: SWITCH,
+        default: Some("false"),
+        doc: "Reject every change in the console, whatever the user's ACLs allow.",
+    },
+    Key {
+        name: "console-mask",
+        shape: "TOPIC:FIELD,...",
+        default: None,
+        doc: "Fields of records that the console never shows, such as orders:card.number. A topic \
+              that ends with * is a prefix. With any rule, the console runs no SQL and creates no \
+              jobs or connectors.",
+    },
+    Key {
         name: "console-tls-cert",
         shape: "FILE",
         default: None,

@@ -3,8 +3,8 @@
 //! A request passes the server of `tailwater-service` (connection limits), `guard` (Host and Origin
 //! checks) and `routes` (session, timeouts). It then reaches one of `pages`, which queries the
 //! cluster through `kafka` and builds HTML from `view`, or `changes`, which plans a change, asks
-//! for confirmation and applies it. `records` reads and filters records. `sampler` polls the
-//! brokers' admin APIs, which `discovery` finds, into `history`.
+//! for confirmation and applies it. `records` reads, decodes, masks and filters records. `sampler`
+//! polls the brokers' admin APIs, which `discovery` finds, into `history`.
 //!
 //! The console has no Kafka credentials of its own. Every Kafka request is sent as the signed-in
 //! user, and data from another source is shown only after the broker has confirmed that this user
@@ -27,6 +27,8 @@
 //!     oidc: None,
 //!     trusted_proxies: Default::default(),
 //!     shows_messages: true,
+//!     is_read_only: false,
+//!     masks: Default::default(),
 //!     version: "1.0.0",
 //! };
 //! let listener = tokio::net::TcpListener::bind("127.0.0.1:8080").await?;
@@ -66,6 +68,7 @@ use tailwater_service::{ConnectionLimits, lock, serve_router};
 pub use config::{AdminDiscovery, AdminEndpoint, ConsoleConfig};
 pub use oidc::{BrokerToken, OidcConfig};
 pub use public_url::{PublicUrl, PublicUrlError};
+pub use records::mask::{MaskError, Masks};
 pub use service::ConsoleService;
 
 const LIMITS: ConnectionLimits = ConnectionLimits {

@@ -84,6 +84,12 @@ impl Location {
             .filter(|value| !value.is_empty())
     }
 
+    /// Returns the text of a form's field, or `None` if it is absent or empty. Browsers submit every
+    /// line break as CR LF, which becomes LF again.
+    pub(crate) fn text(&self, name: &str) -> Option<String> {
+        self.get(name).map(|text| text.replace("\r\n", "\n"))
+    }
+
     pub(crate) fn required(&self, name: &str) -> Result<&str> {
         self.get(name).ok_or_else(|| missing(name))
     }

@@ -11,7 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tailwater_client::now_ms;
 
-use futures_util::future::{join, join_all};
+use futures_util::future::{join_all, join3};
+use tailwater_analytics_api::JobKind;
 use tokio::time::sleep;
 
 use crate::admin_api::{AdminApi, Latencies};
@@ -76,7 +77,7 @@ struct Rates {
     topics: BTreeMap<(String, Rate), f64>,
 }
 
-/// Polls the admin APIs until the future is dropped.
+/// Polls the admin APIs and the jobs until the future is dropped.
 pub(crate) async fn run(console: &Console) {
     let discover = async {
         // Discovery can run in the background only if it needs no user's credentials.
@@ -85,13 +86,40 @@ pub(crate) async fn run(console: &Console) {
             sleep(INTERVAL * IDLE_INTERVALS).await;
         }
     };
-    join(discover, poll_periodically(console)).await;
+    join3(discover, poll_periodically(console), poll_jobs(console)).await;
+}
+
+/// Returns whether to poll in the interval with this number, which counts up to [`IDLE_INTERVALS`].
+fn is_due(console: &Console, tick: u32) -> bool {
+    tick == 0 || console.history.unviewed_ms() < IDLE_AFTER_MS
+}
+
+/// Records the statuses of all jobs. If that needs a user's credentials, only the pages record them.
+async fn poll_jobs(console: &Console) {
+    if console.requires_sign_in() || console.config.analytics.is_none() {
+        return;
+    }
+
+    let session = Session::new(None);
+    for tick in (0..IDLE_INTERVALS).cycle() {
+        sleep(INTERVAL).await;
+        if !is_due(console, tick) {
+            continue;
+        }
+        for kind in JobKind::ALL {
+            // A failure leaves a gap in the charts. The pages show the error themselves.
+            let listed = console.analytics(&session, move |client| client.jobs(kind));
+            if let Ok(jobs) = listed.await {
+                console.history.record_jobs(&jobs);
+            }
+        }
+    }
 }
 
 async fn poll_periodically(console: &Console) {
     let mut by_address: BTreeMap<String, Baselines> = BTreeMap::new();
     for tick in (0..IDLE_INTERVALS).cycle() {
-        if tick == 0 || console.history.unviewed_ms() < IDLE_AFTER_MS {
+        if is_due(console, tick) {
             let apis = console.admin_apis.all();
             let polls: Vec<_> = apis.iter().map(Arc::as_ref).map(poll).collect();
             let results = join_all(polls).await;

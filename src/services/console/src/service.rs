@@ -24,7 +24,7 @@ use tailwater_settings::{Key, Settings, SettingsError, ValueError, keyword};
 use tailwater_terminal::version;
 
 use crate::keys::KEYS;
-use crate::{AdminDiscovery, AdminEndpoint, ConsoleConfig, OidcConfig, PublicUrl, serve};
+use crate::{AdminDiscovery, AdminEndpoint, ConsoleConfig, Masks, OidcConfig, PublicUrl, serve};
 
 /// The service `console`.
 #[derive(Debug)]
@@ -59,6 +59,10 @@ impl Service for ConsoleService {
             // off.
             shows_messages: settings.switch("console-messages")?
                 || (context.is_playground && !settings.is_set("console-messages")),
+            is_read_only: settings.switch("console-read-only")?,
+            masks: settings
+                .parse("console-mask", str::parse)?
+                .unwrap_or_default(),
             admin: admin_apis(settings)?,
             admin_trust: services_ca(settings).unwrap_or(Trust::System),
             admin_token: settings
@@ -119,6 +123,8 @@ impl Service for ConsoleService {
                 oidc: own.oidc,
                 trusted_proxies: context.service.trusted_proxies,
                 shows_messages: own.shows_messages,
+                is_read_only: own.is_read_only,
+                masks: own.masks,
                 version: version(),
             };
             serve(config, context.listener, context.shutdown).await
@@ -130,6 +136,8 @@ impl Service for ConsoleService {
 #[derive(Serialize, Deserialize)]
 struct ConsoleSettings {
     shows_messages: bool,
+    is_read_only: bool,
+    masks: Masks,
     public_url: Option<PublicUrl>,
     oidc: Option<OidcConfig>,
     /// The admin APIs in `console-admin`, or none if it is not set.

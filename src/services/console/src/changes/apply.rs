@@ -2,16 +2,13 @@
 //! are Kafka requests, and the others go to the schema registry or the analytics service.
 
 use std::slice::from_ref;
-use std::sync::Arc;
 
-use tailwater_client::now_ms;
-use tailwater_client::{Producer, ProducerConfig, Record};
 use tailwater_security::{ITERATIONS_DEFAULT, Scram};
 
 use super::Change;
 use crate::context::Console;
 use crate::error::{ConsoleError, Result};
-use crate::kafka::{self, Kafka};
+use crate::kafka::Kafka;
 use crate::session::Session;
 
 /// Applies a change. Returns text to append to the report that the user sees, such as the offset of
@@ -36,12 +33,8 @@ pub(super) async fn apply(
                 .call_registry(session, |registry| schema.apply(registry))
                 .await?;
         }
-        Change::Produce {
-            topic,
-            partition,
-            record,
-            ..
-        } => return Box::pin(produce(client, topic, *partition, record)).await,
+        Change::Produce(produce) => return Box::pin(produce.apply(client)).await,
+        Change::Purge(purge) => Box::pin(purge.apply(&mut client)).await?,
         Change::ResetOffsets {
             group,
             before,
@@ -114,38 +107,14 @@ pub(super) async fn apply(
 
 /// Converts the error of a change that has several steps. If earlier steps took effect, the message
 /// starts with `state`, which says what was done.
-fn partial(is_partial: bool, state: &str, error: tailwater_client::Error) -> ConsoleError {
+pub(super) fn partial(
+    is_partial: bool,
+    state: &str,
+    error: tailwater_client::Error,
+) -> ConsoleError {
     if is_partial {
         ConsoleError::Incomplete(format!("{state}: {error}"))
     } else {
         error.into()
     }
-}
-
-/// Produces one record, and returns its position as the end of a sentence.
-async fn produce(
-    mut client: Kafka,
-    topic: &str,
-    partition: Option<i32>,
-    record: &Record,
-) -> Result<String> {
-    // Check that the topic exists. Otherwise the broker might auto-create a topic that has just
-    // been deleted.
-    let topic = Arc::clone(&kafka::topic(&mut client, topic).await?.name);
-
-    let mut producer = Producer::new(client, ProducerConfig::default());
-    let record = Record {
-        timestamp: now_ms(),
-        ..record.clone()
-    };
-    let mut delivered = producer.send(&topic, partition, &record).await?;
-    delivered.extend(producer.flush().await?);
-
-    let position = delivered.first().map(|delivery| {
-        format!(
-            " at offset {} of partition {}",
-            delivery.base_offset, delivery.partition
-        )
-    });
-    Ok(position.unwrap_or_default())
 }

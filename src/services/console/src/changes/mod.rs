@@ -10,13 +10,15 @@ mod config;
 mod connector;
 mod job;
 mod parse;
+mod produce;
+mod purge;
 mod schema;
 mod site;
 
 use std::sync::Arc;
 
 use maud::html;
-use tailwater_client::{Committed, NewTopic, QuotaEntity, Record};
+use tailwater_client::{Committed, NewTopic, QuotaEntity};
 use tailwater_security::tls::Secret;
 use tailwater_security::{Acl, Scram, escape};
 use tailwater_service::Peer;
@@ -24,6 +26,8 @@ use tailwater_service::Peer;
 use self::config::ConfigEdit;
 use self::connector::ConnectorChange;
 use self::job::JobChange;
+use self::produce::ProduceChange;
+use self::purge::Purge;
 use self::schema::SchemaChange;
 use self::site::SiteChange;
 use crate::context::{Console, Context};
@@ -41,19 +45,14 @@ const DETAILS_MAX: usize = 100;
 pub(crate) enum Change {
     CreateTopic(NewTopic),
     DeleteTopic(String),
+    Purge(Purge),
     AddPartitions {
         topic: String,
         total: i32,
     },
     Config(ConfigEdit),
     Schema(SchemaChange),
-    Produce {
-        topic: String,
-        partition: Option<i32>,
-        record: Record,
-        /// The schemas with which it was encoded, as lines of the confirmation.
-        schemas: Vec<(String, String)>,
-    },
+    Produce(ProduceChange),
     ResetOffsets {
         group: String,
         before: Committed,
@@ -126,6 +125,8 @@ fn acl_text(acl: &Acl) -> String {
 impl Change {
     fn describe(&self) -> Description {
         match self {
+            Self::Produce(produce) => produce.describe(),
+            Self::Purge(purge) => purge.describe(),
             Self::Job(job) => job.describe(),
             Self::Connector(connector) => connector.describe(),
             Self::Site(site) => site.describe(),
@@ -140,9 +141,6 @@ impl Change {
             Self::AddPartitions { topic, total } => {
                 let object = format!("the partition count of `{topic}` to {total}");
                 Description::new("Increase", "Increased", object)
-            }
-            Self::Produce { topic, .. } => {
-                Description::new("Produce", "Produced", format!("a message to `{topic}`"))
             }
             Self::ResetOffsets { group, after, .. } => {
                 let partitions = format::counted(after.len(), "partition");
@@ -189,6 +187,7 @@ impl Change {
             Self::AddPartitions { .. } => {
                 "Keys will map to other partitions, and the count cannot be reduced again."
             }
+            Self::Purge(purge) => purge.warning(),
             Self::Config(config) => config.warning()?,
             Self::Schema(schema) => schema.warning()?,
             Self::ResetOffsets { .. } => {
@@ -214,11 +213,6 @@ impl Change {
                 value.unwrap_or_else(|| otherwise.to_owned()),
             )
         };
-        let size = |bytes: &Option<bytes::Bytes>| {
-            bytes
-                .as_ref()
-                .map(|bytes| format::bytes(bytes.len() as f64))
-        };
 
         match self {
             Self::CreateTopic(topic) => {
@@ -236,22 +230,8 @@ impl Change {
                 lines.extend_from_slice(&topic.configs);
                 lines
             }
-            Self::Produce {
-                partition,
-                record,
-                schemas,
-                ..
-            } => {
-                let partition = partition.map(|index| index.to_string());
-                let mut lines = vec![
-                    line("Partition", partition, "automatic"),
-                    line("Key", size(&record.key), "null"),
-                    line("Value", size(&record.value), "null (a tombstone)"),
-                    ("Headers".to_owned(), record.headers.len().to_string()),
-                ];
-                lines.extend_from_slice(schemas);
-                lines
-            }
+            Self::Produce(produce) => produce.details(),
+            Self::Purge(purge) => purge.details(),
             Self::ResetOffsets { before, after, .. } => {
                 let mut lines = Vec::new();
                 for (position, offset) in after {
@@ -274,6 +254,7 @@ impl Change {
     fn challenge(&self) -> Option<&str> {
         match self {
             Self::DeleteTopic(topic) => Some(topic),
+            Self::Purge(purge) => Some(purge.topic()),
             _ => None,
         }
     }
@@ -286,7 +267,8 @@ impl Change {
             Self::AddPartitions { topic, .. } => Location::topic(topic),
             Self::Config(config) => config.destination.clone(),
             Self::Schema(schema) => schema.destination(),
-            Self::Produce { topic, .. } => Location::messages(topic),
+            Self::Produce(produce) => produce.destination(),
+            Self::Purge(purge) => Location::topic(purge.topic()),
             Self::ResetOffsets { group, .. } => Location::group(group),
             Self::DeleteGroup(_) => Location::new("/groups"),
             Self::SetPassword { .. } | Self::DeleteUser { .. } => security("users"),
@@ -306,6 +288,9 @@ pub(crate) async fn plan(
     kind: &str,
     fields: &Location,
 ) -> Result<Page> {
+    // Only a planned change can be confirmed, so this check covers every change.
+    console.check_allows_changes()?;
+
     let mut cx = Context::open(console, session, fields).await?;
     let mut change = parse::change(&mut cx, kind, fields).await?;
 
@@ -325,7 +310,7 @@ pub(crate) async fn plan(
             @if let Some(warning) = change.warning() { p.banner.warning { (warning) } }
             @if let Some(preview) = preview { (preview) }
             @if !details.is_empty() {
-                dl { @for (label, value) in details.iter().take(DETAILS_MAX) { dt { (label) } dd { (value) } } }
+                dl tabindex="0" { @for (label, value) in details.iter().take(DETAILS_MAX) { dt { (label) } dd { (value) } } }
                 @if details.len() > DETAILS_MAX { p.muted { "And " (details.len() - DETAILS_MAX) " more." } }
             }
             @if let Some(text) = change.challenge() { (form::required("Type the name to confirm", "challenge", text)) }

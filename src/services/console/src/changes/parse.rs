@@ -5,23 +5,35 @@
 //! do so, and the user sees its errors before the confirmation. That is the argument `true` in the
 //! calls of [`change`].
 
-use bytes::Bytes;
-use tailwater_client::{Header, NewTopic, OffsetQuery, QuotaEntity, Record, TopicPartition};
-use tailwater_schema::EncodeOptions;
+use tailwater_client::{NewTopic, OffsetQuery, QuotaEntity, TopicPartition};
 use tailwater_security::tls::Secret;
 use tailwater_security::{Acl, NamePattern, Operation, Permission, ResourceType};
 
-use super::{Change, ConfigEdit, ConnectorChange, JobChange, SchemaChange, SiteChange};
+use super::{
+    Change, ConfigEdit, ConnectorChange, JobChange, ProduceChange, Purge, SchemaChange, SiteChange,
+};
 use crate::context::Context;
 use crate::error::{ConsoleError, Result};
 use crate::kafka::{self, Kafka};
 use crate::location::Location;
 
-/// The largest encoded key or value, which a schema's defaults can make larger than its form.
-const ENCODED_BYTES_MAX: usize = 512 << 10;
+/// The forms that could have records copied to a place where no mask applies.
+const COPYING_FORMS: [&str; 4] = [
+    "create-job",
+    "set-job-policy",
+    "create-connector",
+    "edit-connector",
+];
 
 /// Parses and validates the form named `kind`.
 pub(super) async fn change(cx: &mut Context, kind: &str, fields: &Location) -> Result<Change> {
+    if COPYING_FORMS.contains(&kind) && !cx.console.config.masks.is_empty() {
+        return Err(ConsoleError::Disabled(
+            "This console masks fields, so it does not create or edit jobs and connectors, which \
+             could copy those fields elsewhere. Use the command line.",
+        ));
+    }
+
     let text = |name: &str| fields.required(name).map(str::to_owned);
     let client = &mut cx.client;
     Ok(match kind {
@@ -36,6 +48,7 @@ pub(super) async fn change(cx: &mut Context, kind: &str, fields: &Location) -> R
             Change::CreateTopic(topic)
         }
         "delete-topic" => Change::DeleteTopic(text("topic")?),
+        "purge-topic" => Change::Purge(Box::pin(Purge::plan(client, &text("topic")?)).await?),
         "add-partitions" => {
             let topic = text("topic")?;
             let total = fields.required_number("total")?;
@@ -47,28 +60,18 @@ pub(super) async fn change(cx: &mut Context, kind: &str, fields: &Location) -> R
             edit.send(client, true).await?;
             Change::Config(edit)
         }
-        "produce" => produce(cx, fields).await?,
+        "produce" => Change::Produce(ProduceChange::parse_new(cx, fields).await?),
+        "resend" | "edit-message" => {
+            let is_edited = kind == "edit-message";
+            Change::Produce(ProduceChange::parse_resend(cx, fields, is_edited).await?)
+        }
         "reset-offsets" => Box::pin(reset_offsets(client, fields)).await?,
         "delete-group" => Change::DeleteGroup(text("group")?),
         "set-password" => Change::SetPassword {
             user: text("user")?,
             password: Secret(text("password")?),
         },
-        "delete-user" => {
-            let user = text("user")?;
-            let all = client.credentials().await?;
-            let mechanisms: Vec<_> = all
-                .iter()
-                .filter(|credential| credential.user == user)
-                .filter_map(|credential| credential.mechanism)
-                .collect();
-            if mechanisms.is_empty() {
-                return Err(ConsoleError::NotFound(format!(
-                    "There is no user `{user}`."
-                )));
-            }
-            Change::DeleteUser { user, mechanisms }
-        }
+        "delete-user" => delete_user(client, text("user")?).await?,
         "create-acl" => Change::CreateAcl(acl(fields)?),
         "delete-acl" => Change::DeleteAcl(acl(fields)?),
         "set-quota" => Change::SetQuota {
@@ -115,78 +118,20 @@ pub(super) fn pairs(fields: &Location, name: &str) -> Result<Vec<(String, String
     lines.map(pair).collect()
 }
 
-/// Parses a record, and encodes its key and value with the latest schemas of the subjects that the
-/// form names.
-async fn produce(cx: &mut Context, fields: &Location) -> Result<Change> {
-    cx.console.check_shows_messages()?;
-
-    let mut record = record(fields)?;
-    let mut schemas = Vec::new();
-    for (part, bytes) in [("key", &mut record.key), ("value", &mut record.value)] {
-        // For the key, the form's fields are `key`, `key-subject` and `key-message` (a Protobuf
-        // message name), and likewise for the value. Without a subject, the text is produced as it
-        // is.
-        let field = |suffix: &str| fields.get(&format!("{part}{suffix}")).map(str::to_owned);
-        let (Some(json), Some(subject)) = (field(""), field("-subject")) else {
-            continue;
-        };
-
-        let options = EncodeOptions {
-            message: field("-message"),
-            ..EncodeOptions::default()
-        };
-
-        // Encode on the worker thread that fetches the schema.
-        let call = cx.console.call_registry(&cx.session, move |registry| {
-            let schema = registry.latest(&subject)?;
-            Ok((
-                format!("{subject}, ID {}", schema.id),
-                schema.encode(&json, &options),
-            ))
-        });
-        let (schema, encoded) = call.await?;
-        let encoded = encoded.map_err(|error| {
-            ConsoleError::Invalid(format!(
-                "The {part} does not match the schema {schema}: {error}"
-            ))
-        })?;
-
-        if encoded.len() > ENCODED_BYTES_MAX {
-            return Err(ConsoleError::Invalid(format!(
-                "The encoded {part} is too large. Use `tailwater produce --schema`."
-            )));
-        }
-        *bytes = Some(encoded.into());
-        schemas.push((format!("Schema of the {part}"), schema));
+/// Finds the credentials that a user has.
+async fn delete_user(client: &mut Kafka, user: String) -> Result<Change> {
+    let all = client.credentials().await?;
+    let mechanisms: Vec<_> = all
+        .iter()
+        .filter(|credential| credential.user == user)
+        .filter_map(|credential| credential.mechanism)
+        .collect();
+    if mechanisms.is_empty() {
+        return Err(ConsoleError::NotFound(format!(
+            "There is no user `{user}`."
+        )));
     }
-
-    Ok(Change::Produce {
-        topic: fields.required("topic")?.to_owned(),
-        partition: fields.number("partition")?,
-        record,
-        schemas,
-    })
-}
-
-/// Parses a record's key, value and headers. An empty field is null.
-fn record(fields: &Location) -> Result<Record> {
-    // Browsers submit every line break as CR LF.
-    let bytes = |name| {
-        fields
-            .get(name)
-            .map(|text| Bytes::from(text.replace("\r\n", "\n")))
-    };
-    let headers = pairs(fields, "headers")?.into_iter();
-    let headers = headers.map(|(key, value)| Header {
-        key: key.into(),
-        value: Some(value.into()),
-    });
-    Ok(Record {
-        key: bytes("key"),
-        value: bytes("value"),
-        headers: headers.collect(),
-        ..Record::default()
-    })
+    Ok(Change::DeleteUser { user, mechanisms })
 }
 
 /// Computes a group's new offsets. The group must have no members.

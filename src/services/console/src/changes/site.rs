@@ -153,7 +153,7 @@ impl SiteChange {
         html! {
             @if let Self::Enroll { update, .. } | Self::Configure { update, .. } = self {
                 @if let Some(labels) = &update.labels { p { "Labels: " code { (format_labels(labels)) } } }
-                @if let Some(file) = &update.file { pre { (file.text) } }
+                @if let Some(file) = &update.file { pre tabindex="0" { (file.text) } }
             }
             @if let Self::Enroll { properties, .. } = self {
                 p.banner.warning { (prose("Save this file for the site's `--edge-upstream` before you confirm: it is not shown again. Add `ssl.ca.location` for a private CA.")) }

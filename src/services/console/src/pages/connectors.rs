@@ -15,7 +15,7 @@ use crate::location::Location;
 use crate::records::render::visible;
 use crate::view::layout::Page;
 use crate::view::table::{Cell, Table};
-use crate::view::{Tone, card, form, stats};
+use crate::view::{Tone, card, form, prose, stats};
 
 fn state_cell(state: &str) -> Cell {
     let tone = match state {
@@ -190,20 +190,17 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
             }
         } }
     };
-    let shows_traces = cx.console.config.shows_messages;
+    let why_hidden = cx.console.why_errors_are_hidden();
     let body = html! {
         @if let Some(error) = status.error() { p.banner.warning {
-            @if shows_traces {
-                (visible(error))
-            } @else {
-                "An error may quote a message, which this console shows only with "
-                code { "--console-messages" }
-                ". See " code { "tailwater connectors status" } "."
+            @match why_hidden {
+                Some(reason) => { "The connector has an error. " (prose(reason)) " See " code { "tailwater connectors status" } "." }
+                None => { (visible(error)) }
             }
         } }
         (stats(&[("State", status.summary()), ("Type", info.direction.clone()), ("Tasks", status.tasks.len().to_string())]))
         div.grid { (card("Tasks", "", &table.render(&cx.location, rows.collect()))) (card("Properties", "", &properties)) }
-        @if shows_traces {
+        @if why_hidden.is_none() {
             @for instance in status.instances() {
                 @if let Some(trace) = &instance.trace {
                     (card("Trace", &instance.label(), &html! { pre { (trace) } }))

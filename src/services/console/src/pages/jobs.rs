@@ -18,19 +18,22 @@ use tailwater_analytics_api::{
     Job, JobKind, JobSpec, JobState, JobStatus, SourceStatus, setting_text,
 };
 
-use crate::context::Context;
+use super::job_charts;
+use crate::context::{Console, Context};
 use crate::error::Result;
 use crate::location::Location;
 use crate::records::render::visible;
+use crate::view::chart::Period;
 use crate::view::layout::Page;
 use crate::view::table::{Cell, Table};
-use crate::view::{Tone, card, form, format, stats};
+use crate::view::{Tone, card, form, format, prose, stats};
 
 pub(super) async fn list(cx: &mut Context, kind: JobKind) -> Result<Page> {
     let jobs = cx
         .console
         .analytics(&cx.session, move |client| client.jobs(kind))
         .await?;
+    cx.console.history.record_jobs(&jobs);
 
     let rows = jobs.iter().map(|job| row(job, kind));
     let plural = if kind == JobKind::Cdc {
@@ -315,18 +318,15 @@ pub(super) async fn detail(cx: &mut Context, kind: JobKind) -> Result<Page> {
         .analytics(&cx.session, move |client| client.job(kind, &name))
         .await?;
     let Job { spec, status, .. } = &job;
+    cx.console.history.record_jobs([&job]);
+    let period = Period::of(&cx.location);
 
-    // Errors and warnings can quote a record, so they are hidden unless the console shows messages.
-    let message = |text: &str| {
-        if cx.console.config.shows_messages {
-            html! { (visible(text)) }
-        } else {
-            html! {
-                "It may quote a message, which this console shows only with "
-                code { "--console-messages" }
-                ". See " code { "tailwater " (kind.plural()) " status" } "."
-            }
-        }
+    let message = |text: &str| match cx.console.why_errors_are_hidden() {
+        Some(reason) => prose(&format!(
+            "{reason} See `tailwater {} status`.",
+            kind.plural()
+        )),
+        None => html! { (visible(text)) },
     };
 
     let identity =
@@ -351,11 +351,13 @@ pub(super) async fn detail(cx: &mut Context, kind: JobKind) -> Result<Page> {
             ("Last commit", status.last_commit_ms.map_or_else(|| format::UNKNOWN.to_owned(), |at| format::time(at, "%b %-d, %H:%M"))),
         ]))
         @if kind == JobKind::View { (view_stats(status)) }
+        (job_charts::render(&cx.console, &job, period))
         (tables(&job, &cx.location))
         (form::dialog(&cx.session, "set-job-policy", "Error policy", &html! { (identity) (error_policy_fields(kind)) }))
         (form::dialog(&cx.session, "resume-job", &format!("Resume {}", spec.name), &resume))
     };
-    Ok(Page::new(&spec.name, body).with_actions(actions(&job)))
+    Ok(Page::new(&spec.name, body)
+        .with_actions(html! { (period.selector(&cx.location)) (actions(&cx.console, &job)) }))
 }
 
 /// Renders a job's progress, by partition or in its source database, beside its settings.
@@ -402,7 +404,7 @@ fn tables(job: &Job, location: &Location) -> Html {
     }
 }
 
-fn actions(Job { spec, status, .. }: &Job) -> Html {
+fn actions(console: &Console, Job { spec, status, .. }: &Job) -> Html {
     let kind = spec.kind().to_string();
     let policy = setting_text(&serde_json::json!(spec.on_error));
     let identity = [("kind", kind.as_str()), ("name", &spec.name)];
@@ -415,8 +417,8 @@ fn actions(Job { spec, status, .. }: &Job) -> Html {
     ];
 
     html! {
-        @if spec.kind() == JobKind::Index { a.button href=(Location::messages(&spec.topic).with("match", "index")) { "Search" } }
-        @if spec.kind() == JobKind::View {
+        @if spec.kind() == JobKind::Index && console.config.masks.of_topic(&spec.topic).is_none() { a.button href=(Location::messages(&spec.topic).with("match", "index")) { "Search" } }
+        @if spec.kind() == JobKind::View && console.config.masks.is_empty() {
             @let sql = format!("SELECT * FROM \"{}\" LIMIT 100", spec.name);
             a.button href=(Location::new("/query").with("sql", sql)) { "Query" }
         }

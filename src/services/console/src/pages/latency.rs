@@ -213,7 +213,7 @@ fn findings(diagnosis: &Diagnosis) -> Html {
         @if let Some(change) = &diagnosis.change {
             p.banner.warning { "Latency has risen: " (prose(&change.summary)) "." }
         }
-        div.scroll { table {
+        div.scroll tabindex="0" { table.findings {
             thead { tr { th { "Finding" } th { "Remedy" } } }
             tbody {
                 @for finding in &diagnosis.findings {
@@ -246,8 +246,8 @@ fn waterfall(stages: &Stages) -> Html {
     }
 
     html! {
-        div.scroll { table.waterfall {
-            thead { tr { th { "Stage" } th { "What happens" } th.number { "Time" } th.number { "Share" } th {} } }
+        div.scroll tabindex="0" { table.waterfall {
+            thead { tr { th { "Stage" } th { "What happens" } th.number { "Time" } th.number { "Share" } th { span.unseen { "Timeline" } } } }
             tbody {
                 @for (name, explanation, nanos, start) in bars {
                     tr {

@@ -1,5 +1,4 @@
-//! The console's pages for records. [`browse`] lists a topic's records and has the form that
-//! produces one, and [`detail`] shows a single record.
+//! The console's page that lists a topic's records and has the form that produces one.
 //!
 //! The URL selects one of three sources of records:
 //!
@@ -12,18 +11,18 @@ use std::time::Duration;
 
 use maud::{Html, html};
 use tailwater_client::{Cluster, Topic};
-use tailwater_schema::{RecordDecoder, RegistryClient, subject_name};
-use tokio::task::block_in_place;
+use tailwater_schema::{RegistryClient, subject_name};
 use tokio::time::timeout;
 
 use crate::context::Context;
-use crate::error::{ConsoleError, Result};
+use crate::error::Result;
 use crate::kafka;
 use crate::location::Location;
+use crate::records::decoder::{Decoder, Format, Formats, Part};
 use crate::records::scan::{SCAN_TIME_MAX, scan};
 use crate::records::{download, encode_cursor, filter, render, search};
 use crate::view::layout::Page;
-use crate::view::{empty, form, format, or_problem, stats};
+use crate::view::{empty, form, format, or_problem};
 
 const STARTS: [(&str, &str); 5] = [
     ("newest", "Newest"),
@@ -42,9 +41,14 @@ const SUBJECTS_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) async fn browse(cx: &mut Context) -> Result<Page> {
     cx.console.check_shows_messages()?;
 
-    // Without a topic in the URL, show the first topic that is not internal.
+    // Without a topic in the URL, show the first topic that is not internal. Other tools mark their
+    // own topics with an underscore, so prefer a topic without one.
     let cluster = cx.client.describe(None).await?;
-    let first = cluster.topics.values().find(|topic| !topic.is_internal);
+    let first = cluster
+        .topics
+        .values()
+        .filter(|topic| !topic.is_internal)
+        .min_by_key(|topic| topic.name.starts_with('_'));
     let Some(name) = cx
         .location
         .get("topic")
@@ -59,25 +63,22 @@ pub(super) async fn browse(cx: &mut Context) -> Result<Page> {
     cx.location = cx.location.clone().with("topic", &name);
 
     // An error from here on is shown below the controls, so that the user can correct them.
-    let topic = kafka::topic(&mut cx.client, &name).await;
-    let results = match (topic, search::mode(&cx.location)) {
-        (Ok(_), Some(mode)) => search::results(cx, &name, mode).await,
-        (Ok(_), None) if cx.location.get("from") == Some("live") => Ok(live_tail(&cx.location)),
-        (Ok(topic), None) => results(cx, &topic).await,
-        (Err(error), _) => Err(error),
-    };
+    let results = Box::pin(records(cx, &name)).await;
+    let is_masked = cx.console.config.masks.of_topic(&name).is_some();
 
     let schemas = schema_fields(cx, &name).await;
     let fields = html! {
         (form::hidden("topic", &name))
         div.fields { (form::optional("Key", "key", "null")) (form::optional("Partition", "partition", "automatic")) }
         (form::textarea("Value", "value", "null", 8))
+        div.fields { (Format::field(&cx.location, Part::Key, false)) (Format::field(&cx.location, Part::Value, false)) }
         (schemas)
         (form::textarea("Headers, one key=value per line", "headers", "", 2))
     };
 
     let body = html! {
-        (controls(&cluster, &cx.location, cx.console.config.analytics.is_some()))
+        (controls(cx, &cluster, is_masked))
+        @if is_masked { (render::mask_notice()) }
         @if cx.location.get("match") == Some("regex") {
             p.muted { "A regex is matched against the first " (filter::REGEX_BYTES_MAX >> 10) " KiB of each message: its key, headers and value, in that order." }
         }
@@ -91,6 +92,17 @@ pub(super) async fn browse(cx: &mut Context) -> Result<Page> {
     Ok(Page::new(&name, body)
         .with_actions(actions)
         .without_refresh())
+}
+
+/// Renders the records from the source that the URL selects.
+async fn records(cx: &mut Context, name: &str) -> Result<Html> {
+    let topic = kafka::topic(&mut cx.client, name).await?;
+    let mut decoder = Decoder::new(&cx.console, &cx.session, name, Formats::of(&cx.location)?)?;
+    match search::mode(&cx.location) {
+        Some(mode) => search::results(cx, &mut decoder, mode).await,
+        None if cx.location.get("from") == Some("live") => Ok(live_tail(&cx.location)),
+        None => results(cx, &topic, &mut decoder).await,
+    }
 }
 
 /// Renders the fields that select schemas for a new record. The subjects `TOPIC-key` and
@@ -121,19 +133,25 @@ async fn schema_fields(cx: &mut Context, topic: &str) -> Html {
     }
 }
 
-fn controls(cluster: &Cluster, location: &Location, has_search: bool) -> Html {
+fn controls(cx: &Context, cluster: &Cluster, is_masked: bool) -> Html {
+    let location = &cx.location;
+    let has_registry = cx.console.config.registry.is_some();
     let mut modes = filter::MODES.to_vec();
-    if has_search {
+    if cx.console.config.analytics.is_some() && !is_masked {
         modes.extend(search::MODES);
     }
     let input = |name: &str, placeholder: &str| html! { input name=(name) value=[location.get(name)] placeholder=(placeholder) autocomplete="off"; };
     html! {
         form.card.controls action="./messages" {
-            label { span { "Topic" } input name="topic" list="topics" value=[location.get("topic")] required autocomplete="off"; }
+            label.topic { span { "Topic" } input name="topic" list="topics" value=[location.get("topic")] required autocomplete="off"; }
             datalist #topics { @for name in cluster.topics.keys().take(SUGGESTIONS_MAX) { option value=(&**name) {} } }
             label.narrow { span { "Partition" } (input("partition", "all")) }
             (form::select("From", "from", &STARTS, location.get("from")))
             label.position { span { "Offset or time" } (input("at", "42, -5m, 2026-01-15T14:30")) }
+            @if !is_masked {
+                (Format::field(location, Part::Key, has_registry))
+                (Format::field(location, Part::Value, has_registry))
+            }
             (form::select("Match", "match", &modes, location.get("match")))
             @if search::mode(location).is_some() { label.narrow { span { "Index" } (input("index", "default")) } }
             label.grow { span { "Filter" } (input("filter", "text, pattern, or path.to.field=value")) }
@@ -157,8 +175,8 @@ fn live_tail(location: &Location) -> Html {
 }
 
 /// Scans for one page of records, and renders it with links to the next page.
-async fn results(cx: &mut Context, topic: &Topic) -> Result<Html> {
-    let page = Box::pin(scan(cx, topic)).await?;
+async fn results(cx: &mut Context, topic: &Topic, decoder: &mut Decoder) -> Result<Html> {
+    let page = Box::pin(scan(cx, topic, decoder)).await?;
     let offline = topic
         .partitions
         .iter()
@@ -177,12 +195,12 @@ async fn results(cx: &mut Context, topic: &Topic) -> Result<Html> {
             (render::heading())
             @for row in &page.rows { (row) }
         }
-        nav.pagination {
+        div.pagination {
             span.muted {
                 (format::counted(page.rows.len(), "message"))
                 @if is_filtered { " of " (format::count(page.examined)) " scanned" }
             }
-            @if !page.rows.is_empty() { (download::links(&cx.console, &topic.name, &page.positions)) }
+            @if !page.rows.is_empty() { (download::links(&cx.console, decoder, &page.positions)) }
             @if cx.location.get("cursor").is_some() { a.button href=(cx.location.clone().without("cursor")) { "First page" } }
             @if let Some(cursor) = &page.next {
                 @let next = cx.location.clone().with("cursor", encode_cursor(cursor));
@@ -190,52 +208,4 @@ async fn results(cx: &mut Context, topic: &Topic) -> Result<Html> {
             }
         }
     })
-}
-
-/// Shows one record on its own page.
-pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
-    cx.console.check_shows_messages()?;
-    let topic = kafka::topic(&mut cx.client, cx.location.required("topic")?).await?;
-    let partition = cx.location.required_number("partition")?;
-    let offset = cx.location.required_number("offset")?;
-
-    // Fetch once at the offset. If the offset is out of range, the consumer moves to the end and
-    // the record is not found.
-    let _permits = cx.console.admit_scan(&cx.session).await?;
-    let mut consumer = cx.console.consumer(&cx.session).await?;
-    consumer.reset = Some(tailwater_client::OffsetQuery::Latest);
-    consumer.assign(&topic.name, partition, offset);
-    let fetched = Box::pin(consumer.poll(Duration::ZERO)).await?;
-    let record = fetched
-        .iter()
-        .flat_map(|fetched| &fetched.records)
-        .find(|record| record.offset == offset);
-    let missing = || {
-        ConsoleError::NotFound(format!(
-            "There is no message at offset {offset}. It may have been deleted or compacted."
-        ))
-    };
-    let record = record.ok_or_else(missing)?;
-
-    let mut decoder = RecordDecoder::new(cx.console.registry(&cx.session));
-    let record = &*block_in_place(|| decoder.decode(record));
-
-    let body = html! {
-        @if let Some(error) = decoder.first_error() {
-            p.banner.warning { "Shown without its schema: " (render::visible(&error.to_string())) }
-        }
-        (stats(&[("Partition", partition.to_string()), ("Offset", format::integer(offset)), ("Timestamp", format::timestamp(record.timestamp))]))
-        section.card { (render::details(record, render::PAGE_BYTES_MAX)) }
-    };
-    let following = Location::messages(&topic.name)
-        .with("partition", partition)
-        .with("from", "offset")
-        .with("at", offset);
-    let actions = html! {
-        (download::links(&cx.console, &topic.name, &[(partition, offset)]))
-        a.button href=(following) { "Browse from here" }
-    };
-    Ok(Page::new(&topic.name, body)
-        .with_actions(actions)
-        .without_refresh())
 }

@@ -10,10 +10,12 @@ mod connectors;
 mod fleet;
 mod gateways;
 mod groups;
+mod job_charts;
 mod jobs;
 mod latency;
 mod lineage;
 mod links;
+mod message;
 mod messages;
 mod overview;
 pub(crate) mod query;
@@ -88,7 +90,7 @@ async fn content(cx: &mut Context) -> Result<Page> {
         "/topics" => Box::pin(topics::list(cx)).await,
         "/topic" => Box::pin(topics::detail(cx)).await,
         "/messages" => Box::pin(messages::browse(cx)).await,
-        "/message" => Box::pin(messages::detail(cx)).await,
+        "/message" => Box::pin(message::page(cx)).await,
         "/query" => Box::pin(query::editor(&cx.console, &cx.session, &cx.location)).await,
         "/sinks" => Box::pin(jobs::list(cx, JobKind::Sink)).await,
         "/sink" => Box::pin(jobs::detail(cx, JobKind::Sink)).await,

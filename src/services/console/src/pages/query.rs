@@ -42,7 +42,7 @@ pub(super) async fn editor(
     session: &Session,
     location: &Location,
 ) -> Result<Page> {
-    console.check_shows_messages()?;
+    check_runs_queries(console)?;
     Ok(page(session, location, &tables(console, session).await?))
 }
 
@@ -63,9 +63,66 @@ async fn tables(console: &Console, session: &Session) -> Result<Html> {
     Ok(card("Tables", "Every topic that you may read", &links))
 }
 
-fn request(fields: &Location) -> Result<QueryRequest> {
+/// Fails unless users may run queries.
+fn check_runs_queries(console: &Console) -> Result<()> {
+    console.check_shows_messages()?;
+
+    // Masking the result would not be enough, because a query can rename, compute with or filter on
+    // any field.
+    if !console.config.masks.is_empty() {
+        return Err(ConsoleError::Disabled(
+            "This console masks fields, so it runs no SQL. A query could reveal any field.",
+        ));
+    }
+    Ok(())
+}
+
+/// Returns whether a statement begins like one that only reads. The service runs one statement for
+/// each request, and a query has no side effects.
+fn only_reads(sql: &str) -> bool {
+    const KEYWORDS: [&str; 9] = [
+        "select", "with", "values", "table", "from", "explain", "describe", "desc", "show",
+    ];
+
+    // Skip parentheses and comments. Reject a comment if parsers disagree about where it ends, which
+    // is so if it has a carriage return or another comment in it.
+    let mut rest = sql;
+    loop {
+        rest = rest.trim_start_matches([' ', '\t', '\n', '(']);
+        let (inside, terminator, ambiguous) = if let Some(inside) = rest.strip_prefix("--") {
+            (inside, "\n", "\r")
+        } else if let Some(inside) = rest.strip_prefix("/*") {
+            (inside, "*/", "/*")
+        } else {
+            break;
+        };
+
+        let Some(end) = inside.find(terminator) else {
+            return false;
+        };
+        if inside.find(ambiguous).is_some_and(|start| start < end) {
+            return false;
+        }
+        rest = &inside[end + terminator.len()..];
+    }
+
+    let word = rest.split(|c: char| !c.is_ascii_alphabetic()).next();
+    word.is_some_and(|word| KEYWORDS.contains(&word.to_ascii_lowercase().as_str()))
+}
+
+/// Parses a submitted query. Fails if the console is read-only and the statement may change
+/// something.
+fn request(console: &Console, fields: &Location) -> Result<QueryRequest> {
+    let sql = fields.required("sql")?.replace("\r\n", "\n");
+    if console.config.is_read_only && !only_reads(&sql) {
+        return Err(ConsoleError::Disabled(
+            "This console is read-only, so it runs only queries, such as SELECT, EXPLAIN, DESCRIBE \
+             and SHOW TABLES.",
+        ));
+    }
+
     Ok(QueryRequest {
-        sql: fields.required("sql")?.replace("\r\n", "\n"),
+        sql,
         skip_invalid: fields.get("invalid") == Some("skip"),
         timeout_ms: Some(TIMEOUT_MS),
         ..QueryRequest::default()
@@ -78,7 +135,7 @@ pub(crate) async fn export(
     session: &Session,
     fields: &Location,
 ) -> Result<Response> {
-    console.check_shows_messages()?;
+    check_runs_queries(console)?;
     let (format, content_type, extension) = match fields.get("export") {
         Some("parquet") => (
             QueryFormat::Parquet,
@@ -89,7 +146,7 @@ pub(crate) async fn export(
     };
     let request = QueryRequest {
         format,
-        ..request(fields)?
+        ..request(console, fields)?
     };
 
     // Stop reading if the browser disconnects. That drops this future and with it `connected`,
@@ -134,8 +191,8 @@ pub(crate) async fn export(
 
 /// Runs a submitted query, and shows the form, the result and the tables.
 pub(crate) async fn run(console: &Console, session: &Session, fields: &Location) -> Result<Page> {
-    console.check_shows_messages()?;
-    let request = request(fields)?;
+    check_runs_queries(console)?;
+    let request = request(console, fields)?;
     let sql = request.sql.clone();
     // Stop reading if the browser disconnects, as in `export`.
     let connected = Arc::new(());
@@ -242,7 +299,7 @@ fn result(
             Some(0) => {}
             Some(skipped) => { p.banner.warning { "Skipped " (format::counted(skipped, "invalid record")) "." } }
         }
-        div.scroll { table.rows {
+        div.scroll tabindex="0" { table.rows {
             thead { tr {
                 @for column in &columns {
                     th.number[column.is_numeric()] scope="col" title=(column.data_type) {
@@ -279,6 +336,35 @@ fn cell(column: &Column, json: &str) -> Html {
                     None => { (visible(text)) }
                 }
             } @else { i.muted { "null" } }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recognizes_queries_behind_comments_and_nothing_else() {
+        for sql in [
+            "select*from t",
+            "-- a\n /* b */ (WITH x AS (SELECT 1) TABLE x)",
+            "SHOW TABLES",
+        ] {
+            assert!(only_reads(sql), "{sql}");
+        }
+        for prefix in [
+            "",
+            ";",
+            "/* select */",
+            "-- select\n",
+            "--\r",
+            "--\rselect\n",
+            "/* /* */ select */",
+            "/* /*/ select */ */",
+        ] {
+            let sql = format!("{prefix} DROP MATERIALIZED VIEW v --\nselect");
+            assert!(!only_reads(&sql), "{sql}");
         }
     }
 }

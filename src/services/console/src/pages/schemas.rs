@@ -199,7 +199,7 @@ pub(crate) fn diff(old: &str, new: &str) -> Html {
         ChangeTag::Delete => html! { del { "- " (change.value()) } },
         ChangeTag::Equal => html! { "  " (change.value()) },
     });
-    html! { pre { (lines(changes)) } }
+    html! { pre tabindex="0" { (lines(changes)) } }
 }
 
 /// Renders up to [`LINES_MAX`] lines, and a note if there are more.

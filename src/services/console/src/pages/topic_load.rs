@@ -8,7 +8,7 @@ use maud::{Html, html};
 use tailwater_client::{Topic, TopicLoad};
 
 use crate::context::Context;
-use crate::error::Result;
+use crate::error::{ConsoleError, Result};
 use crate::location::Location;
 use crate::records::render;
 use crate::view::table::{Cell, Table};
@@ -29,11 +29,13 @@ pub(super) async fn tab(cx: &mut Context, topic: &Topic) -> Html {
     // Finding hot keys reads records, so it happens only on request.
     let keys = if cx.location.get("keys").is_some() {
         or_problem(Box::pin(hot_keys(cx, topic, load.as_ref())).await)
-    } else {
+    } else if check_shows_keys(cx, topic).is_ok() {
         let link = Location::topic(&topic.name)
             .with("tab", "load")
             .with("keys", "sample");
         html! { header { a.button href=(link) { "Find hot keys" } } }
+    } else {
+        html! {}
     };
     html! { (traffic) (keys) }
 }
@@ -74,9 +76,21 @@ fn partitions(cx: &Context, load: &TopicLoad) -> Html {
     }
 }
 
+/// Fails unless the console may show the topic's keys as they are stored.
+fn check_shows_keys(cx: &Context, topic: &Topic) -> Result<()> {
+    cx.console.check_shows_messages()?;
+    if cx.console.config.masks.of_topic(&topic.name).is_some() {
+        return Err(ConsoleError::Disabled(
+            "This topic has masked fields, so the console does not show its hot keys.",
+        ));
+    }
+    Ok(())
+}
+
 /// Samples the newest records of some partitions, and renders the keys that dominate them. This
 /// counts against the console's limit on concurrent reads of records.
 async fn hot_keys(cx: &mut Context, topic: &Topic, load: Option<&TopicLoad>) -> Result<Html> {
+    check_shows_keys(cx, topic)?;
     let _permits = cx.console.admit_scan(&cx.session).await?;
     let keys = cx.client.hot_keys(topic, load).await?;
     let rows = keys.iter().map(|hot| {

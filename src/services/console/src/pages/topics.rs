@@ -279,6 +279,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     Ok(page.with_actions(html! {
         @if has_charts { (period.selector(&cx.location)) }
         (form::open_button("add-partitions", "Add partitions", "", &[]))
+        @if !topic.is_internal { (form::change_button("purge-topic", "Purge", "danger", &[("topic", &name)])) }
         (form::change_button("delete-topic", "Delete", "danger", &[("topic", &name)]))
         @if cx.console.config.analytics.is_some() { a.button href=(Location::new("/lineage").with("topic", &name)) { "Lineage" } }
         @if cx.console.config.shows_messages { a.button.primary href=(Location::messages(&name)) { "Messages" } }

@@ -83,7 +83,7 @@ pub(super) fn format(text: &str) -> Option<Html> {
 }
 
 /// Returns the length of the first token of valid JSON.
-fn token_length(text: &str) -> usize {
+pub(super) fn token_length(text: &str) -> usize {
     // A literal ends at the next delimiter, and a delimiter is a token of one byte.
     if !text.starts_with('"') {
         return text

@@ -1,12 +1,19 @@
 //! Reads, filters and renders records for the console's message pages.
 //!
 //! `scan` reads one page of records from the log, `search` finds them through an index, and `tail`
-//! streams new ones. This file has what they share: the selection of partitions, and the [`Cursor`]
-//! with which a URL says where to continue.
+//! streams new ones. `lookup` reads records at known offsets. Each passes the stored records
+//! through `decoder`, which also applies the topic's `mask`, before `filter` and `render` see them.
+//!
+//! This file has the selection of partitions, and the [`Cursor`] with which a URL says where to
+//! continue.
 
+pub(crate) mod decoder;
 pub(crate) mod download;
+pub(crate) mod draft;
 pub(crate) mod filter;
 mod json;
+pub(crate) mod lookup;
+pub(crate) mod mask;
 pub(crate) mod render;
 pub(crate) mod scan;
 pub(crate) mod search;

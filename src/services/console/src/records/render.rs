@@ -5,9 +5,9 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 use maud::{Html, html};
-use tailwater_client::Record;
 use tailwater_security::escape;
 
+use super::decoder::{DecodedRecord, Decoder, Decoding};
 use super::json;
 use crate::location::Location;
 use crate::view::format;
@@ -33,8 +33,13 @@ pub(crate) fn visible(text: &str) -> String {
     out
 }
 
-/// Returns up to `limit` bytes as text, or `None` if they are not UTF-8.
+/// Returns up to `limit` bytes as text, or `None` if they are binary.
 fn text_prefix(bytes: &[u8], limit: usize) -> Option<&str> {
+    // A small binary number is valid UTF-8, but starts with a zero byte.
+    if bytes.first() == Some(&0) {
+        return None;
+    }
+
     match str::from_utf8(&bytes[..bytes.len().min(limit)]) {
         Ok(text) => Some(text),
         // The limit has split a character.
@@ -76,9 +81,9 @@ pub(crate) fn summary(bytes: Option<&Bytes>, limit: usize) -> Html {
 }
 
 /// Renders a key or value under a heading with its kind and size.
-fn field(label: &str, bytes: Option<&Bytes>, limit: usize) -> Html {
+fn field(label: &str, bytes: Option<&Bytes>, decoding: &Decoding, limit: usize) -> Html {
     let Some(bytes) = bytes else {
-        return html! { h3 { (label) " " span.muted { "null" } } };
+        return html! { h2 { (label) " " span.muted { "null" } } };
     };
     let (kind, content) = match text_prefix(bytes, limit) {
         None => ("binary", html! { (hex(bytes, limit)) }),
@@ -88,25 +93,35 @@ fn field(label: &str, bytes: Option<&Bytes>, limit: usize) -> Html {
         ),
     };
     html! {
-        h3 {
+        h2 {
             (label) " "
             span.muted {
-                (kind) ", " (format::bytes(bytes.len() as f64))
+                @match decoding {
+                    Decoding::Schema(id) => { "decoded with schema " (id) }
+                    Decoding::Encoded(encoding) => { "decoded as " (encoding.name()) }
+                    _ => { (kind) ", " (format::bytes(bytes.len() as f64)) }
+                }
                 @if bytes.len() > limit { ", showing the first " (format::bytes(limit as f64)) }
             }
         }
         pre { (content) }
+        @match decoding {
+            Decoding::Mismatch(error) => { p.banner.warning { "Not decoded: " (error.to_string()) "." } }
+            Decoding::Undecoded(reason) => { p.banner.warning { (visible(reason)) } }
+            _ => {}
+        }
     }
 }
 
 /// Renders a record's value, key and headers, each cut off at a size derived from `limit`.
-pub(crate) fn details(record: &Record, limit: usize) -> Html {
+pub(crate) fn details(decoded: &DecodedRecord, limit: usize) -> Html {
+    let record = &decoded.record;
     html! {
         div.record-details {
-            div { (field("Value", record.value.as_ref(), limit)) }
+            div { (field("Value", record.value.as_ref(), &decoded.value, limit)) }
             div {
-                (field("Key", record.key.as_ref(), limit))
-                h3 {
+                (field("Key", record.key.as_ref(), &decoded.key, limit))
+                h2 {
                     "Headers "
                     span.muted {
                         (record.headers.len())
@@ -124,11 +139,9 @@ pub(crate) fn details(record: &Record, limit: usize) -> Html {
     }
 }
 
-pub(crate) fn link(topic: &str, partition: i32, offset: i64) -> Location {
-    Location::new("/message")
-        .with("topic", topic)
-        .with("partition", partition)
-        .with("offset", offset)
+/// Renders the notice above the records of a masked topic.
+pub(crate) fn mask_notice() -> Html {
+    html! { p.banner.neutral { "This topic has masked fields. Filters and downloads see only the masked messages." } }
 }
 
 pub(crate) fn heading() -> Html {
@@ -144,24 +157,40 @@ pub(crate) fn heading() -> Html {
 }
 
 /// Renders a record as a row that expands.
-pub(crate) fn row(topic: &str, partition: i32, record: &Record) -> Html {
+pub(crate) fn row(decoder: &Decoder, partition: i32, decoded: &DecodedRecord) -> Html {
+    linked_row(
+        &decoder.link(partition, decoded.record.offset),
+        partition,
+        decoded,
+    )
+}
+
+fn linked_row(link: &Location, partition: i32, decoded: &DecodedRecord) -> Html {
+    let record = &decoded.record;
+    let part = |bytes: Option<&Bytes>, decoding: &Decoding| {
+        html! {
+            @if let Decoding::Mismatch(_) = decoding { i.muted { "not decoded: " } }
+            (summary(bytes, SUMMARY_BYTES_MAX))
+        }
+    };
     html! {
         details.record {
             summary {
                 span { (format::timestamp(record.timestamp)) }
                 span.number { (partition) }
-                a.number href=(link(topic, partition, record.offset)) { (record.offset) }
-                span.mono { (summary(record.key.as_ref(), SUMMARY_BYTES_MAX)) }
-                span.mono { (summary(record.value.as_ref(), SUMMARY_BYTES_MAX)) }
+                span.number { (record.offset) }
+                span.mono { (part(record.key.as_ref(), &decoded.key)) }
+                span.mono { (part(record.value.as_ref(), &decoded.value)) }
             }
-            (details(record, ROW_BYTES_MAX))
+            (details(decoded, ROW_BYTES_MAX))
+            p { a.button href=(link) { "Open message" } }
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tailwater_client::Header;
+    use tailwater_client::{Header, Record};
 
     use super::*;
 
@@ -177,7 +206,11 @@ mod tests {
             headers: vec![header; headers],
             ..Record::default()
         };
-        row("t", 0, &record).into_string()
+        let decoded = DecodedRecord {
+            record,
+            ..DecodedRecord::default()
+        };
+        linked_row(&Location::new("/"), 0, &decoded).into_string()
     }
 
     #[test]
@@ -189,6 +222,7 @@ mod tests {
             "{html}"
         );
         assert!(rendered(vec![0xff, 1], 0).contains("ff 01"));
+        assert!(rendered(vec![0, 42], 0).contains("00 2a"));
     }
 
     #[test]

@@ -20,10 +20,10 @@ use std::time::Duration;
 
 use maud::Html;
 use tailwater_client::{Consumer, OffsetQuery, Record, Tokio, Topic};
-use tailwater_schema::RecordDecoder;
 use tokio::task::block_in_place;
 use tokio::time::Instant;
 
+use super::decoder::Decoder;
 use super::filter::Filter;
 use super::{Cursor, cursor_of, render, selected_partitions};
 use crate::context::Context;
@@ -85,10 +85,10 @@ struct PageEntry {
 }
 
 /// The state of one scan.
-struct Scanner {
+struct Scanner<'a> {
     consumer: Consumer<Tokio>,
     topic: Arc<str>,
-    decoder: RecordDecoder,
+    decoder: &'a mut Decoder,
     filter: Filter,
     is_backward: bool,
     deadline: Instant,
@@ -97,7 +97,11 @@ struct Scanner {
 }
 
 /// Reads the page that the URL describes.
-pub(crate) async fn scan(cx: &mut Context, topic: &Topic) -> Result<ScanResult> {
+pub(crate) async fn scan(
+    cx: &mut Context,
+    topic: &Topic,
+    decoder: &mut Decoder,
+) -> Result<ScanResult> {
     let filter = Filter::of(&cx.location)?;
     let is_backward = cx.location.get("from").unwrap_or("newest") == "newest";
     let partitions = starting_positions(cx, topic, is_backward).await?;
@@ -113,7 +117,7 @@ pub(crate) async fn scan(cx: &mut Context, topic: &Topic) -> Result<ScanResult> 
     let mut scanner = Scanner {
         consumer,
         topic,
-        decoder: RecordDecoder::new(cx.console.registry(&cx.session)),
+        decoder,
         filter,
         is_backward,
         deadline,
@@ -211,7 +215,7 @@ async fn starting_positions(
     Ok(scans)
 }
 
-impl Scanner {
+impl Scanner<'_> {
     /// Returns the unexamined offsets of each partition in `indexes` that needs more matches.
     fn unexamined(&self, indexes: &[i32]) -> Vec<OffsetRange> {
         let mut ranges = Vec::new();
@@ -339,10 +343,10 @@ impl Scanner {
             }
             self.examined += 1;
             read.next = record.offset + 1;
-            let record = self.decoder.decode(&record);
-            if self.filter.matches(&record) {
+            let decoded = self.decoder.decode(&record);
+            if self.filter.matches(&decoded.record) {
                 // Render the record now, because a row is much smaller than a large record.
-                let row = render::row(&self.topic, partition, &record);
+                let row = render::row(self.decoder, partition, &decoded);
                 read.found.push_back(Match {
                     timestamp: record.timestamp,
                     offset: record.offset,

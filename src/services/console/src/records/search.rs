@@ -1,12 +1,14 @@
 //! Finds records for the console's message browser through a search index, instead of reading the
-//! log. The analytics service maintains the index and runs the search, and the hits are rendered
-//! like any other records.
+//! log. The analytics service maintains the index and runs the search. The console then reads the
+//! hits from the log, and decodes and renders them like any other records.
+
+use std::collections::BTreeMap;
 
 use maud::{Html, html};
-use tailwater_analytics_api::{SearchHit, SearchMode, SearchRequest, SearchSort};
-use tailwater_client::{Header, Record};
+use tailwater_analytics_api::{SearchMode, SearchRequest, SearchSort};
 
-use super::render;
+use super::decoder::Decoder;
+use super::{lookup, render};
 use crate::context::Context;
 use crate::error::{ConsoleError, Result};
 use crate::location::Location;
@@ -33,7 +35,20 @@ pub(crate) fn mode(location: &Location) -> Option<SearchMode> {
 }
 
 /// Searches the topic's index for the URL's filter, and renders the hits.
-pub(crate) async fn results(cx: &mut Context, topic: &str, mode: SearchMode) -> Result<Html> {
+pub(crate) async fn results(
+    cx: &mut Context,
+    decoder: &mut Decoder,
+    mode: SearchMode,
+) -> Result<Html> {
+    // An index has the unmasked fields, so the hits would reveal which records have which values.
+    if decoder.is_masked() {
+        return Err(ConsoleError::Disabled(
+            "This topic has masked fields, so the console does not search its indexes. Use \
+             Contains, Regex or JSON field.",
+        ));
+    }
+
+    let topic = decoder.topic().to_owned();
     let Some(query) = cx.location.get("filter") else {
         return Ok(empty(
             "Enter a search as the filter, such as `customer:alice AND price:>10`.",
@@ -56,7 +71,7 @@ pub(crate) async fn results(cx: &mut Context, topic: &str, mode: SearchMode) -> 
 
     let partition = cx.location.number::<u32>("partition")?;
     let request = SearchRequest {
-        topic: topic.to_owned(),
+        topic: topic.clone(),
         query: query.to_owned(),
         index: cx.location.get("index").map(str::to_owned),
         mode,
@@ -71,12 +86,26 @@ pub(crate) async fn results(cx: &mut Context, topic: &str, mode: SearchMode) -> 
         .analytics(&cx.session, move |client| client.search(&request))
         .await?;
 
-    let shown = found.hits.len();
+    // Leave out a hit whose record has been deleted since the search.
+    let positions = Vec::from_iter(found.hits.iter().map(|hit| (hit.partition, hit.offset)));
+    let mut rows = BTreeMap::new();
+    let wanted = positions.iter().copied().collect();
+    let visited = lookup::visit_each(cx, &topic, wanted, |partition, stored| {
+        let decoded = decoder.decode(stored);
+        rows.insert(
+            (partition, stored.offset),
+            render::row(decoder, partition, &decoded),
+        );
+        Ok(())
+    });
+    Box::pin(visited).await?;
+
+    let shown = rows.len();
     Ok(html! {
         @for warning in &found.warnings { p.banner.warning { (render::visible(warning)) } }
         @if shown == 0 { (empty("No message matches this search.")) } @else { (render::heading()) }
-        @for hit in found.hits { (render::row(topic, hit.partition, &record(hit))) }
-        nav.pagination {
+        @for row in positions.iter().filter_map(|position| rows.get(position)) { (row) }
+        div.pagination {
             span.muted {
                 (format::counted(shown, "message"))
                 @if let Some(total) = found.total { " of " (format::count(total as usize)) " found" }
@@ -85,18 +114,4 @@ pub(crate) async fn results(cx: &mut Context, topic: &str, mode: SearchMode) -> 
             }
         }
     })
-}
-
-fn record(hit: SearchHit) -> Record {
-    let headers = hit.headers.into_iter().map(|header| Header {
-        key: header.key.into(),
-        value: header.value.map(Into::into),
-    });
-    Record {
-        offset: hit.offset,
-        timestamp: hit.timestamp_ms,
-        key: hit.key.map(Into::into),
-        value: hit.value.map(Into::into),
-        headers: headers.collect(),
-    }
 }

@@ -14,12 +14,12 @@ use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use tailwater_client::{Consumer, Fetched, OffsetQuery, Tokio, TopicPartition};
-use tailwater_schema::RecordDecoder;
 use tailwater_service::QuotaPermit;
 use tokio::sync::Semaphore;
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep};
 
+use super::decoder::{Decoder, Formats};
 use super::filter::Filter;
 use super::{cursor_of, encode_cursor, render, selected_partitions};
 use crate::context::Console;
@@ -41,7 +41,7 @@ const FILTER_TIME_MAX: Duration = Duration::from_millis(200);
 /// The state of one event stream.
 struct Tail {
     consumer: Consumer<Tokio>,
-    decoder: RecordDecoder,
+    decoder: Decoder,
     filter: Filter,
     session: Arc<Session>,
     /// The time at which the stream ends.
@@ -87,7 +87,7 @@ pub(crate) async fn start(
 
     let tail = Tail {
         consumer,
-        decoder: RecordDecoder::new(console.registry(session)),
+        decoder: Decoder::new(console, session, &topic.name, Formats::of(location)?)?,
         filter,
         session: Arc::clone(session),
         ends: Instant::now() + duration,
@@ -161,9 +161,9 @@ impl Tail {
             && Instant::now() < deadline
             && let Some((batch, record)) = records.pop()
         {
-            let record = &*self.decoder.decode(record);
-            if self.filter.matches(record) {
-                rows.push(render::row(&batch.topic, batch.partition, record).into_string());
+            let decoded = self.decoder.decode(record);
+            if self.filter.matches(&decoded.record) {
+                rows.push(render::row(&self.decoder, batch.partition, &decoded).into_string());
             }
         }
 

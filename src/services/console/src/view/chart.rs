@@ -107,8 +107,9 @@ impl Chart {
         let axis = serde_json::json!({"left": left, "right": right, "start": range.start, "end": range.end});
         html! {
             figure.chart data-axis=(axis) {
-                // plotters escapes its text, which is only numbers and times.
-                div.plot { (Html::from_already_escaped(svg)) div.crosshair hidden {} }
+                // plotters escapes its text, which is only numbers and times. Screen readers skip
+                // the drawing and read the legend.
+                div.plot.wide[self.is_wide] aria-hidden="true" { (Html::from_already_escaped(svg)) div.crosshair hidden {} }
                 figcaption {
                     @for (index, (label, points)) in self.lines.iter().enumerate() {
                         @let values: Vec<_> = points.iter().map(|point| (point.at_ms, (self.format)(point.value))).collect();

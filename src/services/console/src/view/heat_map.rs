@@ -45,7 +45,7 @@ pub(crate) fn render(intervals: &[Interval], period: Period, location: &Location
 
     html! {
         figure.heat-map {
-            svg viewBox={ "0 0 " (WIDTH) " " (BOTTOM + 34.0) } role="img" aria-label="Latency over time" {
+            svg viewBox={ "0 0 " (WIDTH) " " (BOTTOM + 34.0) } role="group" aria-label="Latency over time" {
                 @for decade in DECADES {
                     @let nanos = 10_f64.powi(decade);
                     @let y = (BOTTOM - height(nanos) * (BOTTOM - TOP)).round();

@@ -7,7 +7,7 @@ use axum::response::{IntoResponse, Response};
 use maud::{DOCTYPE, Html, html};
 use tailwater_client::now_ms;
 
-use super::{form, format, problem, prose};
+use super::{Tone, badge, form, format, problem, prose};
 use crate::context::Console;
 use crate::error::ConsoleError;
 use crate::location::Location;
@@ -22,12 +22,33 @@ struct Section {
     icon: &'static str,
 }
 
-const SECTIONS: &[Section] = &[
+/// The groups of the navigation, with their headings.
+const MENU: [(&str, &[Section]); 4] = [
+    ("Monitoring", MONITORING),
+    ("Data", DATA),
+    ("Jobs", JOBS),
+    ("Access and links", ACCESS),
+];
+
+const MONITORING: &[Section] = &[
     Section {
         label: "Overview",
         paths: &["/"],
         icon: "M3 3h6v8H3zM13 3h6v4h-6zM13 11h6v8h-6zM3 15h6v4H3z",
     },
+    Section {
+        label: "Latency",
+        paths: &["/latency"],
+        icon: "M2 12h4l3-8 4 14 3-6h4",
+    },
+    Section {
+        label: "Brokers",
+        paths: &["/brokers", "/broker"],
+        icon: "M3 4h16v6H3zM3 13h16v6H3zM6 7h1M6 16h1",
+    },
+];
+
+const DATA: &[Section] = &[
     Section {
         label: "Topics",
         paths: &["/topics", "/topic", "/lineage"],
@@ -39,9 +60,9 @@ const SECTIONS: &[Section] = &[
         icon: "M3 5h16v12H3zM3 6l8 6 8-6",
     },
     Section {
-        label: "Query",
-        paths: &["/query"],
-        icon: "M3 4h16v14H3zM7 8l3 3-3 3M12 14h3",
+        label: "Consumer groups",
+        paths: &["/groups", "/group"],
+        icon: "M2 11h6M8 11l5-6h3M8 11h8M8 11l5 6h3M17 4h2v2h-2zM17 10h2v2h-2zM17 16h2v2h-2z",
     },
     Section {
         label: "Schemas",
@@ -49,15 +70,13 @@ const SECTIONS: &[Section] = &[
         icon: "M8 4H6v5l-2 2 2 2v5h2M14 4h2v5l2 2-2 2v5h-2",
     },
     Section {
-        label: "Consumer groups",
-        paths: &["/groups", "/group"],
-        icon: "M2 11h6M8 11l5-6h3M8 11h8M8 11l5 6h3M17 4h2v2h-2zM17 10h2v2h-2zM17 16h2v2h-2z",
+        label: "Query",
+        paths: &["/query"],
+        icon: "M3 4h16v14H3zM7 8l3 3-3 3M12 14h3",
     },
-    Section {
-        label: "Connectors",
-        paths: &["/connectors", "/connector", "/connector-class"],
-        icon: "M8 3v4M14 3v4M5 7h12v3a6 6 0 0 1-12 0zM11 16v4",
-    },
+];
+
+const JOBS: &[Section] = &[
     Section {
         label: "CDC",
         paths: &["/cdc"],
@@ -89,6 +108,19 @@ const SECTIONS: &[Section] = &[
         icon: "M4 10a6 6 0 1 0 12 0 6 6 0 0 0-12 0M14.5 14.5L19 19",
     },
     Section {
+        label: "Connectors",
+        paths: &["/connectors", "/connector", "/connector-class"],
+        icon: "M8 3v4M14 3v4M5 7h12v3a6 6 0 0 1-12 0zM11 16v4",
+    },
+];
+
+const ACCESS: &[Section] = &[
+    Section {
+        label: "Security",
+        paths: &["/security"],
+        icon: "M5 10h12v9H5zM8 10V6a3 3 0 0 1 6 0v4M11 13v3",
+    },
+    Section {
         label: "Gateways",
         paths: &["/gateways"],
         icon: "M3 5h4l5 6-5 6H3M3 11h16M16 8l3 3-3 3",
@@ -102,21 +134,6 @@ const SECTIONS: &[Section] = &[
         label: "Fleet",
         paths: &["/fleet", "/site"],
         icon: "M8 3h6v5H8zM3 14h5v5H3zM14 14h5v5h-5zM11 8v3M5.5 14v-3h11v3",
-    },
-    Section {
-        label: "Brokers",
-        paths: &["/brokers", "/broker"],
-        icon: "M3 4h16v6H3zM3 13h16v6H3zM6 7h1M6 16h1",
-    },
-    Section {
-        label: "Latency",
-        paths: &["/latency"],
-        icon: "M2 12h4l3-8 4 14 3-6h4",
-    },
-    Section {
-        label: "Security",
-        paths: &["/security"],
-        icon: "M5 10h12v9H5zM8 10V6a3 3 0 0 1 6 0v4M11 13v3",
     },
 ];
 
@@ -194,7 +211,7 @@ pub(crate) fn document(
                 link rel="stylesheet" href="./assets/console.css";
                 script src="./assets/console.js" {}
             }
-            body { (body) }
+            body.read-only[console.config.is_read_only].masked[!console.config.masks.is_empty()] { (body) }
         }
     };
     (status, axum::response::Html(document.into_string())).into_response()
@@ -207,8 +224,9 @@ pub(crate) fn render(
     location: &Location,
     page: &Page,
 ) -> Response {
-    let section = SECTIONS
+    let section = MENU
         .iter()
+        .flat_map(|(_, sections)| *sections)
         .find(|section| section.paths.contains(&location.path.as_str()));
     let title = match page.title.as_str() {
         "" => section.map_or("Error", |section| section.label),
@@ -221,8 +239,8 @@ pub(crate) fn render(
     // The last two elements serve changes: buttons without a form of their own submit `#change`,
     // and the page's script shows the confirmation in `#review`.
     let body = html! {
-        (sidebar(console, session, section.map(|section| section.label)))
-        div.content {
+        (sidebar(console, session, location, section.map(|section| section.label)))
+        div.content #content tabindex="-1" {
             p.banner.bad #offline role="alert" hidden { "The console is not responding. This page may be out of date." }
             @if let Some(notice) = notice { p.banner.good #notice role="status" { (prose(&notice)) } }
             main data-refresh[page.is_refreshed] {
@@ -250,7 +268,7 @@ fn is_available(console: &Console, path: &str) -> bool {
     let config = &console.config;
     match path {
         "/messages" => config.shows_messages,
-        "/query" => config.shows_messages && config.analytics.is_some(),
+        "/query" => config.shows_messages && config.analytics.is_some() && config.masks.is_empty(),
         "/schemas" => config.registry.is_some(),
         "/connectors" | "/cdc" | "/transforms" | "/pipelines" | "/views" | "/sinks"
         | "/indexes" => config.analytics.is_some(),
@@ -260,20 +278,49 @@ fn is_available(console: &Console, path: &str) -> bool {
     }
 }
 
-fn sidebar(console: &Console, session: &Session, current: Option<&str>) -> Html {
-    let sections = SECTIONS
+/// Renders one group of the navigation, unless none of its sections is available.
+fn menu_group(
+    console: &Console,
+    heading: &str,
+    sections: &[Section],
+    current: Option<&str>,
+) -> Html {
+    let available = sections
         .iter()
         .filter(|section| is_available(console, section.paths[0]));
+    let available = Vec::from_iter(available);
     html! {
-        aside {
-            (brand())
-            nav aria-label="Main" {
-                @for Section { label, paths, icon } in sections {
+        @if !available.is_empty() {
+            div role="group" aria-label=(heading) {
+                p aria-hidden="true" { (heading) }
+                @for Section { label, paths, icon } in available {
                     a href=(Location::new(paths[0])) aria-current=[(Some(*label) == current).then_some("page")] {
                         svg viewBox="0 0 22 22" aria-hidden="true" { path d=(icon) {} }
                         (label)
                     }
                 }
+            }
+        }
+    }
+}
+
+fn sidebar(
+    console: &Console,
+    session: &Session,
+    location: &Location,
+    current: Option<&str>,
+) -> Html {
+    html! {
+        aside {
+            // A bare fragment would be resolved against the document's base, which is the front page.
+            a.button #skip href={ (location) "#content" } { "Skip to content" }
+            header {
+                (brand())
+                @if console.config.is_read_only { (badge("Read-only", Tone::Neutral)) }
+                button #menu type="button" aria-expanded="false" { "Menu" }
+            }
+            nav aria-label="Main" {
+                @for (heading, sections) in MENU { (menu_group(console, heading, sections, current)) }
             }
             footer {
                 @if let Some(user) = &session.user {

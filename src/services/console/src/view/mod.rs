@@ -85,7 +85,7 @@ fn choices(
     chosen: &str,
 ) -> Html {
     html! {
-        nav.(class) {
+        div.(class) {
             @for (value, label) in options {
                 a href=(base.clone().with(name, value)) aria-current=[(*value == chosen).then_some("true")] { (label) }
             }

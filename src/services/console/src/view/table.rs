@@ -202,7 +202,7 @@ impl Table<'_> {
             );
             html! {
                 th.number[is_numeric] scope="col" aria-sort=[is_sorted.then_some(direction)] {
-                    @if !title.is_empty() { a href=(next) { (title) } }
+                    @if title.is_empty() { span.unseen { "Actions" } } @else { a href=(next) { (title) } }
                 }
             }
         };
@@ -215,7 +215,7 @@ impl Table<'_> {
                 }
             }
             div data-rows=(self.id) {
-                div.scroll { table {
+                div.scroll { table.labelled {
                     thead { tr {
                         @for (title, is_numeric) in self.columns.iter().zip(&is_numeric) {
                             (heading(title, *is_numeric))
@@ -223,7 +223,8 @@ impl Table<'_> {
                     } }
                     tbody {
                         @for row in rows.iter().skip((page - 1) * PAGE_ROWS).take(PAGE_ROWS) {
-                            tr { @for cell in row { td.number[cell.is_numeric] { (cell.markup) } } }
+                            // On a phone, the stylesheet shows each cell's label above its value.
+                            tr { @for (cell, title) in row.iter().zip(self.columns) { td.number[cell.is_numeric] data-label=(title) { (cell.markup) } } }
                         }
                     }
                 } }
@@ -244,7 +245,7 @@ fn pagination(location: &Location, key: &str, page: usize, rows: usize) -> Html 
         ("Last", pages),
     ];
     html! {
-        nav.pagination aria-label="Pages" {
+        div.pagination {
             span.muted { (format::count((page - 1) * PAGE_ROWS + 1)) "–" (format::count(rows.min(page * PAGE_ROWS))) " of " (format::count(rows)) }
             @for (label, to) in links {
                 a.button href=[(to != page && (1..=pages).contains(&to)).then(|| location.clone().with(key, to))] { (label) }
