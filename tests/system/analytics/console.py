@@ -2,6 +2,7 @@
 
 import os
 
+from system.harness.accessibility import check_page
 from system.harness.visitor import Visitor, field
 from system.harness.web import authority
 
@@ -22,7 +23,7 @@ class Console:
         self.service, self.browser = service, browser
         name, value = visitor.cookie.split("=", 1)
         browser.call("Network.setCookie", name=name, value=value, url=service.console)
-        browser.call("Emulation.setDeviceMetricsOverride", width=1280, height=720, deviceScaleFactor=1, mobile=False)
+        browser.resize(1280, 720)
 
     def visit(self, path):
         return self.browser.open(self.service.console + path)
@@ -31,6 +32,7 @@ class Console:
         self.browser.wait_for(text)
         assert self.browser.evaluate("document.querySelector('#injected') === null")
         assert self.browser.problems == []
+        check_page(self.browser)
         if directory := os.environ.get("SCREENSHOTS"):
             self.browser.screenshot(f"{directory}/{name}.png")
 

@@ -118,6 +118,9 @@ def test_views_transforms_lineage_and_charts(console, visitor):
     )
     console.visit("/view?name=spent")
     console.expect("view", "Watermark")
+    # A rate needs two samples, which the page takes when it refreshes.
+    console.browser.wait_for("Rejected 0/s")
+    assert "Messages" in console.browser.text("figcaption")
     console.visit("/lineage?topic=spent")
     console.expect("lineage", "copied")
     console.visit(
@@ -141,3 +144,21 @@ def test_connector_is_created_from_its_class_and_shows_its_error(broker, service
     console.visit("/connector?name=delta")
     console.expect("connector", "offset 3")
     console.change("delete-connector", "Deleted connector delta.")
+
+
+def test_read_only_console_runs_only_queries(service, start_console):
+    visitor = start_console("--console-read-only")
+    assert "lamp" in query(visitor, "-- All orders\r\nSELECT * FROM orders")
+    for sql in ("CREATE MATERIALIZED VIEW kept AS SELECT * FROM orders", "/* SELECT */ DROP MATERIALIZED VIEW spent"):
+        assert "read-only" in query(visitor, sql, 403)
+        visitor.get("/query", 403, {"csrf": field(visitor.get("/topics"), "csrf"), "sql": sql, "export": "csv"})
+    visitor.get("/view?name=kept", 404)
+
+
+def test_console_with_masks_hides_the_errors_of_jobs(broker, service, visitor, start_console):
+    broker.produce(topic := broker.topic(), [{"n": 1}, {"n": 2}, {"n": 3}, "confidential"])
+    visitor.change("create-job?kind=sink", name="quoting", topic=topic, format="parquet", location=f"{broker.work}/q")
+    service.wait_for_state("sinks", "quoting", "failed", user=service.root)
+    assert "offset 3" in visitor.get("/sink?name=quoting")
+    page = start_console("--console-mask", "other:n").get("/sink?name=quoting")
+    assert "offset 3" not in page and "may quote a field" in page

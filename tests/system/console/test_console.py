@@ -1,4 +1,4 @@
-"""Most tests share one broker, which enforces ACLs on its SASL listener."""
+"""The console's pages, changes and security."""
 
 import base64
 import contextlib
@@ -13,111 +13,15 @@ from urllib.parse import urlencode
 
 import pytest
 
-from system.harness.browser import Browser
-from system.harness.cli import BINARY, Cli
+from system.harness.accessibility import phone, violations
+from system.harness.cli import Cli
 from system.harness.cluster import StableCluster
-from system.harness.ports import free_address, wait_for_port
-from system.harness.process import Process
+from system.harness.ports import free_address
 from system.harness.sasl import CREATE_TOPICS, Connection, array, string
 from system.harness.visitor import MARKUP, Visitor, field
 from system.harness.waiting import wait_until
 
 pytestmark = pytest.mark.brokers("standalone", "kafka")
-
-
-class Site:
-    """A broker, a console without sign-in (`open`), one with (`secured`), and a browser."""
-
-    def __init__(self, broker, browser, screenshots):
-        self.broker = broker
-        self.browser = browser
-        self.screenshots = screenshots
-        self.cli = broker.cli
-        self.admin = broker.node.admin if broker.is_tailwater else None
-        self.log = broker.work / "consoles.log"
-        wait_until("the broker has started", lambda: self.cli.start("topics", "list").wait() == 0)
-
-        self.open = Visitor(self.start_console(broker.bootstrap))
-        self.secured = self.start_console(broker.sasl_bootstrap, "-X", "security.protocol=SASL_PLAINTEXT")
-        self.create("orders", 3)
-        self.cli.run(
-            "produce",
-            "orders",
-            "-f",
-            "%k %v",
-            stdin="".join(f'k{n} {{"n":{n},"odd":{n % 2}}}\n' for n in range(300)).encode(),
-        )
-        self.cli.run("consume", "orders", "-G", "billing")
-
-    def start_console(self, bootstrap, *flags):
-        """Starts a console in its own process, and returns its address."""
-        address = free_address()
-        admin = ["--console-admin", self.admin] if self.admin else []
-        console = Process(self.log)
-        self.broker.processes.append(console)
-        console.spawn(
-            BINARY,
-            "services",
-            "--services",
-            "console",
-            "--console",
-            address,
-            "--console-messages",
-            "-b",
-            bootstrap,
-            *admin,
-            *flags,
-        )
-        wait_for_port(console.process, address)
-        return address
-
-    def create(self, topic, partitions):
-        self.open.change("create-topic", topic=topic, partitions=partitions)
-        self.open.shows(f"/messages?topic={topic}", "There are no messages")
-
-    def add_user(self, user):
-        self.open.change("set-password", user=user, password="secret")
-        self.open.shows("/security", f">{user}</td>")
-
-    def visit(self, path):
-        return self.browser.open(f"http://{self.open.address}{path}")
-
-    def screenshot(self, name):
-        for theme in ("light", "dark") if self.screenshots else ():
-            self.browser.evaluate(f"document.documentElement.dataset.theme = '{theme}'")
-            self.browser.screenshot(self.screenshots / f"{name}-{theme}.png")
-
-
-@pytest.fixture(scope="module")
-def shared_site(unstarted_broker, pytestconfig):
-    broker = unstarted_broker.enable_acls()
-    if broker.is_tailwater:
-        broker.node.shards = 2
-        broker.memory = "512MiB"
-    with Browser() as browser:
-        yield Site(broker.start(), browser, pytestconfig.getoption("screenshots"))
-
-
-@pytest.fixture
-def site(shared_site):
-    """The shared `Site`. A script error or a violation of the content security policy fails the test."""
-    shared_site.browser.problems.clear()
-    yield shared_site
-    assert not shared_site.browser.problems
-
-
-@pytest.fixture
-def own_console(work, started, cleanup):
-    """A function that starts another Tailwater with the console as its service. Returns the console's and the broker's address."""
-
-    def start(*flags, services="console"):
-        words = ["serve", "--data-dir", work / "data", "--shards", 1, "--wal-size", "32MiB", "--disk-reserve", "64MiB"]
-        listen = [] if "--listen" in flags else ["--listen", free_address()]
-        console = free_address()
-        broker = cleanup.enter_context(started(*words, *listen, "--services", services, "--console", console, *flags))
-        return console, broker.address()
-
-    return start
 
 
 def audited_topics(log):
@@ -131,7 +35,6 @@ def audited_topics(log):
 
 def test_every_page_renders(site):
     latency = "Waiting for the disk to make the write durable" if site.admin else "started without an admin address"
-    site.browser.call("Emulation.setDeviceMetricsOverride", width=1440, height=900, deviceScaleFactor=1, mobile=False)
     for name, path, text in (
         ("overview", "/", "Disk used"),
         ("topics", "/topics?topics.q=orders", "300"),
@@ -149,15 +52,60 @@ def test_every_page_renders(site):
         ("latency", "/latency?percentile=50&last=3600", latency),
         ("security", "/security?tab=quotas", "Set quota"),
         ("links", "/links", "There are no links"),
+        ("fleet", "/fleet", "No edge site"),
         ("query", "/query", "no analytics service"),
         ("missing", "/topic?name=missing", "Not found"),
     ):
         assert text in site.visit(path), (path, site.browser.text())
-        site.screenshot(name)
+        site.inspect(name)
     if site.admin:
         site.visit("/latency?api=Produce")
         site.browser.evaluate("document.querySelector('.heat-map a').dispatchEvent(new MouseEvent('click'))")
         site.browser.wait_for("Slowest Produce requests from", "#slow")
+
+
+def test_accessibility_check_finds_poor_contrast(site):
+    site.visit("/links")
+    site.browser.evaluate("document.querySelector('.brand').style.color = 'var(--border)'")
+    [violation] = violations(site.browser)
+    assert violation.startswith("color-contrast in 1 elements")
+
+
+def test_first_tab_stop_skips_the_menu(site):
+    def press(key, code):
+        for event in ("keyDown", "keyUp"):
+            site.browser.call("Input.dispatchKeyEvent", type=event, key=key, windowsVirtualKeyCode=code)
+        return site.browser.evaluate("document.activeElement.innerText")
+
+    site.visit("/topics")
+    assert press("Tab", 9) == "Skip to content"
+    press("Enter", 13)
+    assert press("Tab", 9) == "User topics"
+
+
+def test_phone_shows_lag_and_values_and_a_menu_on_request(site):
+    """`Site.inspect` checks that nothing is beside the screen, and this test that nothing is hidden or cut off."""
+    browser = site.browser
+    is_whole = "{ const element = document.querySelector(%r); element.scrollWidth <= element.clientWidth }"
+    with phone(browser):
+        for path, selector, text in (
+            ("/groups", "[data-label=Lag]", "0"),
+            ("/group?name=billing", "[data-label=Lag]", "0"),
+            ("/messages?topic=orders", ".record summary > :last-child", '"odd":'),
+        ):
+            assert "Security" not in site.visit(path)
+            assert text in browser.text(selector) and browser.evaluate(is_whole % selector), path
+        browser.click("#menu")
+        assert "Security" in browser.text()
+
+
+def test_internal_topics_are_shown_only_on_request(site):
+    for topic in ("_schemas", "_tailwater_example", "_of_another_tool"):
+        site.cli.run("topics", "create", topic)
+        site.open.shows("/topics?show=all", f">{topic}<")
+    listed = re.findall(r">(_\w+)</a>", site.open.get("/topics"))
+    assert listed == ["_of_another_tool"]
+    assert "<title>_" not in site.open.get("/messages")
 
 
 def test_runtime_is_shown(site):
@@ -180,7 +128,7 @@ def test_shards_and_moves_are_shown(site):
     for page in pages:
         site.open.shows(page, "shard.width was set to 2")
     site.visit(pages[0])
-    site.screenshot("moves")
+    site.inspect("moves")
     shards = [str(row["shard"]) for row in site.cli.rows("topics", "describe", "placed")]
     cells = "[...document.querySelector('table').querySelectorAll('tbody td:last-child')].map(cell => cell.innerText)"
     assert site.browser.evaluate(cells) == shards and sorted(shards) == ["0", "1"]
@@ -271,7 +219,8 @@ def test_settings_and_offsets_are_changed(site):
 def test_menu_has_only_pages_that_work(site):
     site.visit("/")
     paths = site.browser.evaluate("[...document.querySelectorAll('aside nav a')].map(link => link.pathname)")
-    assert "/messages" in paths
+    assert "/messages" in paths and paths[1] == ("/latency" if site.admin else "/brokers")
+    assert "JOBS" not in site.browser.text("aside") and "DATA" in site.browser.text("aside")
     for path in paths:
         site.open.get(path)
 
@@ -280,10 +229,10 @@ def test_broker_configuration_is_edited(site):
     browser, page = site.browser, "/broker?id=1&configs.q=num.io.threads"
     assert ("No effect" in site.visit(page)) == bool(site.admin)
     browser.click("[data-open=set-config]")
-    site.screenshot("broker-edit")
+    site.inspect("broker-edit")
     browser.submit("#set-config form", value="9", scope="cluster")
     browser.wait_for("Set num.io.threads=9 on all brokers?", "#review")
-    site.screenshot("broker-confirm")
+    site.inspect("broker-confirm")
     browser.submit("#review form")
     browser.wait_for("on all brokers.")
     site.open.shows(page, "reset-config")
@@ -349,21 +298,21 @@ def test_schema_is_edited_and_used_to_produce(site, own_console):
     review("register-schema", "Register a new version", subject="typed-value", schema=order())
     confirm("Schema ID")
     browser.click("[data-open=register-schema]")
-    site.screenshot("schema-edit")
+    site.inspect("schema-edit")
     review("register-schema", "already version 1")
     review("register-schema", "incompatible", schema=order({"name": "note", "type": "string"}))
     review("register-schema", '+       "name": "note"', schema=order({"name": "note", "type": "string", "default": ""}))
-    site.screenshot("schema-confirm")
+    site.inspect("schema-confirm")
     confirm("Changes from version 1")
-    site.screenshot("schema")
+    site.inspect("schema")
 
     browser.open(f"{visitor.origin}/messages?topic=typed")
     browser.click("[data-open=produce]")
-    site.screenshot("produce")
+    site.inspect("produce")
     review("produce", "does not match the schema", value='{"id":"text"}')
     review("produce", "typed-value, ID 2", key="k", value='{"id":100,"note":"a"}')
     confirm('{"id":100,"note":"a"}')
-    site.screenshot("decoded")
+    site.inspect("decoded")
     link = "/messages/download?topic=typed&records=0-0"
     assert json.loads(visitor.get(link))["value"] == '{"id":100,"note":"a"}'
     assert base64.b64decode(json.loads(visitor.get(f"{link}&raw=true"))["value"]["base64"]) == b"\0\0\0\0\2\xc8\1\2a"
@@ -394,7 +343,7 @@ def test_overview_shows_maintenance_and_a_failed_node(site, deploy):
         visitor.shows("/", "1 fenced broker")
         visitor.shows("/", ">7 under-replicated partitions")
         text = site.browser.open(visitor.origin)
-        site.screenshot("degraded")
+        site.inspect("degraded")
         [internal] = re.findall(r"Internal partitions\s+(\d+)", text)
         assert re.search(r"Partitions\s+7\s", text) and f"{internal} under-replicated internal partitions" in text, text
         assert re.findall("Running|Maintenance|Fenced|Not responding", text) == ["Running", "Maintenance", "Fenced"], (
@@ -424,7 +373,7 @@ def test_broker_authorizes_each_user(site):
     assert "Sign in" in browser.open(f"http://{site.secured}/topics")
     browser.submit("form", mechanism="SCRAM-SHA-512", user="alice", password="wrong")
     browser.wait_for("rejected these credentials")
-    site.screenshot("sign-in")
+    site.inspect("sign-in")
     browser.submit("form", password="secret")
     browser.wait_for("There are no topics that you may see")
     assert browser.evaluate("document.cookie") == ""

@@ -67,8 +67,15 @@ class Browser:
                 self.problems.append(message["params"])
 
     def evaluate(self, expression):
-        """Returns the value of a JavaScript expression, or None if it fails or the page is being replaced."""
-        return self.call("Runtime.evaluate", expression=expression, returnByValue=True).get("result", {}).get("value")
+        """Returns the value of a JavaScript expression, or None if it fails or the page is being replaced.
+
+        Waits for the result of a promise.
+        """
+        response = self.call("Runtime.evaluate", expression=expression, returnByValue=True, awaitPromise=True)
+        return None if "exceptionDetails" in response else response.get("result", {}).get("value")
+
+    def resize(self, width, height):
+        self.call("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False)
 
     def text(self, selector="body"):
         return (

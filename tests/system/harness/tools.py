@@ -41,6 +41,7 @@ DEBIAN_PACKAGES = {
 }
 # Scripts for the browser, which need none of their packages' dependencies.
 NPM_PACKAGES = {
+    "axe-core": "4.14.2",
     "mermaid": "13.0.0",
 }
 

@@ -130,11 +130,11 @@ function showValues(chart, time) {
     find("strong", line).textContent = (time ? points.reduce(nearest) : points.at(-1))[1];
   }
   find("time", chart).textContent = time ? new Date(time).toISOString().slice(11, 19) : "";
-  find(".crosshair", chart).hidden = !time;
+  for (const crosshair of chart.querySelectorAll(".crosshair")) crosshair.hidden = !time;
 }
 
 on("pointermove", ".plot", (plot, event) => {
-  const [axis, box] = [JSON.parse(plot.parentNode.dataset.axis), plot.getBoundingClientRect()];
+  const [axis, box] = [JSON.parse(plot.dataset.axis), plot.getBoundingClientRect()];
   const x = Math.min(axis.right, Math.max(axis.left, (event.clientX - box.left) / box.width));
   find(".crosshair", plot).style.left = `${x * 100}%`;
   showValues(plot.parentNode, axis.start + ((x - axis.left) / (axis.right - axis.left)) * (axis.end - axis.start));

@@ -33,14 +33,16 @@ impl Purge {
             )));
         }
 
+        // Apache Kafka does not delete the records of a topic that is only compacted. Reject that
+        // for every broker, and before the confirmation.
         let configs = client.configs(name).await?;
         let entry = configs.iter().find(|entry| entry.name == "cleanup.policy");
         let policy = entry.and_then(|entry| entry.value.as_deref());
         let is_compacted = policy.is_some_and(|policy| policy.contains("compact"));
         if is_compacted && !policy.is_some_and(|policy| policy.contains("delete")) {
             return Err(ConsoleError::Invalid(format!(
-                "`{name}` is compacted, so the brokers keep the latest value of each key. To \
-                 delete single keys, produce tombstones. To purge the topic, first set its \
+                "`{name}` is compacted, so it is meant to keep the latest value of every key. To \
+                 delete single keys, produce tombstones. To purge the topic anyway, first set its \
                  `cleanup.policy` to `compact,delete`."
             )));
         }

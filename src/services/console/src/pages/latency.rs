@@ -179,9 +179,9 @@ async fn broker_page(cx: &Context) -> Result<Page> {
         @if let Some(diagnosis) = diagnosis.filter(|diagnosis| !diagnosis.findings.is_empty()) {
             (card("Diagnosis", "", &findings(&diagnosis)))
         }
-        (card("Measured by clients", "includes the network and the client's own queues", &clients))
         (card("Latency over time", "select a column of the last two minutes to list its slowest requests", &heat_map::render(&history.intervals, period, location)))
         (slow_requests(slow.slowest, api, location))
+        (card("Measured by clients", "includes the network and the client's own queues", &clients))
         (card("All APIs", "", &all_apis(&latencies.apis, location)))
     };
 

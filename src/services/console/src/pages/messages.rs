@@ -154,7 +154,7 @@ fn controls(cx: &Context, cluster: &Cluster, is_masked: bool) -> Html {
             }
             (form::select("Match", "match", &modes, location.get("match")))
             @if search::mode(location).is_some() { label.narrow { span { "Index" } (input("index", "default")) } }
-            label.grow { span { "Filter" } (input("filter", "text, pattern, or path.to.field=value")) }
+            label.grow { span { "Filter" } (input("filter", "text or field=value")) }
             button { "Show" }
         }
     }

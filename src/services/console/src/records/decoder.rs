@@ -325,7 +325,7 @@ impl Decoder {
             Ok(Some(decoded)) => Ok(decoded.json),
             Ok(None) => Err(format!(
                 "the registry does not list that schema under the subject {subject}. Choose a \
-                 format such as int64, or registry to use the schema anyway"
+                 format such as `int64`, or `registry` to use the schema anyway"
             )),
             Err(error) => {
                 // Stop using a registry that is unreachable or rejects the credentials. Otherwise

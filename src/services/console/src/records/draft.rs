@@ -17,7 +17,7 @@ use crate::error::{ConsoleError, Result};
 use crate::location::Location;
 
 /// The most text that can be edited. Even with every byte escaped, it fits in a submitted form.
-pub(crate) const TEXT_BYTES_MAX: usize = 40 << 10;
+const TEXT_BYTES_MAX: usize = 40 << 10;
 const HEADERS_MAX: usize = 256;
 
 /// The way in which a form's text stands for the bytes of a key or value.

@@ -10,7 +10,7 @@ use tailwater_security::escape;
 use super::decoder::{DecodedRecord, Decoder, Decoding};
 use super::json;
 use crate::location::Location;
-use crate::view::format;
+use crate::view::{format, prose};
 
 /// The bytes of a key or value that are shown in a collapsed row, in an expanded row, and on a
 /// record's own page.
@@ -107,7 +107,7 @@ fn field(label: &str, bytes: Option<&Bytes>, decoding: &Decoding, limit: usize) 
         pre { (content) }
         @match decoding {
             Decoding::Mismatch(error) => { p.banner.warning { "Not decoded: " (error.to_string()) "." } }
-            Decoding::Undecoded(reason) => { p.banner.warning { (visible(reason)) } }
+            Decoding::Undecoded(reason) => { p.banner.warning { (prose(&visible(reason))) } }
             _ => {}
         }
     }

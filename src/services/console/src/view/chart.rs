@@ -18,6 +18,8 @@ use crate::location::Location;
 pub(crate) const LINES_MAX: usize = 8;
 const GRID: RGBColor = RGBColor(0, 1, 0);
 const SAMPLE_GAP_MS: i64 = 75_000;
+const WIDTH: u32 = 550;
+const WIDE_WIDTH: u32 = 1140;
 const HEIGHT: u32 = 200;
 const AXIS_WIDTH: u32 = 70;
 const MARGIN: u32 = 12;
@@ -94,22 +96,23 @@ impl Chart {
         }
         self.lines.retain(|(_, points)| !points.is_empty());
 
-        let width = if self.is_wide { 1140 } else { 550 };
-        let mut svg = String::new();
-        if self.lines.is_empty() || self.draw(&mut svg, width, period).is_err() {
+        // A wide chart would be unreadable on a phone, where the stylesheet shows a narrow copy.
+        let widths: &[u32] = if self.is_wide {
+            &[WIDE_WIDTH, WIDTH]
+        } else {
+            &[WIDTH]
+        };
+        let plots: Option<Vec<_>> = widths
+            .iter()
+            .map(|width| self.plot(*width, period))
+            .collect();
+        let Some(plots) = plots else {
             return html! { div.no-chart { (empty(if_empty)) } };
-        }
+        };
 
-        // The page's script uses the axis to show the values under the pointer. Its ends are
-        // fractions of the width.
-        let left = f64::from(AXIS_WIDTH + MARGIN) / f64::from(width);
-        let right = f64::from(width - MARGIN) / f64::from(width);
-        let axis = serde_json::json!({"left": left, "right": right, "start": range.start, "end": range.end});
         html! {
-            figure.chart data-axis=(axis) {
-                // plotters escapes its text, which is only numbers and times. Screen readers skip
-                // the drawing and read the legend.
-                div.plot.wide[self.is_wide] aria-hidden="true" { (Html::from_already_escaped(svg)) div.crosshair hidden {} }
+            figure.chart {
+                @for plot in &plots { (plot) }
                 figcaption {
                     @for (index, (label, points)) in self.lines.iter().enumerate() {
                         @let values: Vec<_> = points.iter().map(|point| (point.at_ms, (self.format)(point.value))).collect();
@@ -121,6 +124,31 @@ impl Chart {
                 }
             }
         }
+    }
+
+    /// Renders the lines and axes at a width in pixels, or returns `None` if there is nothing to
+    /// draw. Screen readers skip the drawing and read the legend.
+    fn plot(&self, width: u32, period: Period) -> Option<Html> {
+        if self.lines.is_empty() {
+            return None;
+        }
+        let mut svg = String::new();
+        self.draw(&mut svg, width, period).ok()?;
+
+        // The page's script uses the axis to show the values under the pointer. Its ends are
+        // fractions of the width.
+        let left = f64::from(AXIS_WIDTH + MARGIN) / f64::from(width);
+        let right = f64::from(width - MARGIN) / f64::from(width);
+        let range = period.range_ms();
+        let axis = serde_json::json!({"left": left, "right": right, "start": range.start, "end": range.end});
+
+        // plotters escapes its text, which is only numbers and times.
+        Some(html! {
+            div.plot.wide[width == WIDE_WIDTH] data-axis=(axis) aria-hidden="true" {
+                (Html::from_already_escaped(svg))
+                div.crosshair hidden {}
+            }
+        })
     }
 
     fn draw(&self, svg: &mut String, width: u32, period: Period) -> Result<(), Box<dyn Error>> {

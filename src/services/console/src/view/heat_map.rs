@@ -44,7 +44,7 @@ pub(crate) fn render(intervals: &[Interval], period: Period, location: &Location
     let selected: Option<i64> = location.get("since").and_then(|since| since.parse().ok());
 
     html! {
-        figure.heat-map {
+        figure.heat-map.scroll tabindex="0" {
             svg viewBox={ "0 0 " (WIDTH) " " (BOTTOM + 34.0) } role="group" aria-label="Latency over time" {
                 @for decade in DECADES {
                     @let nanos = 10_f64.powi(decade);
