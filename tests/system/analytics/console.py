@@ -9,7 +9,7 @@ from system.harness.web import authority
 
 def sign_in(service, user):
     name, password = user.split(":")
-    return Visitor(authority(service.console)).sign_in(name, password=password, mechanism="SCRAM-SHA-256")
+    return Visitor(authority(service.urls["console"])).sign_in(name, password=password, mechanism="SCRAM-SHA-256")
 
 
 def query(visitor, sql, status=200):

@@ -7,6 +7,7 @@ import pytest
 
 from system.analytics.console import Console, query, sign_in
 from system.harness.browser import Browser
+from system.harness.services import ServicesProcess
 from system.harness.visitor import MARKUP, field
 
 pytestmark = pytest.mark.brokers("standalone", "kafka")
@@ -39,6 +40,20 @@ def visitor(service):
 def console(service, visitor):
     with Browser() as browser:
         yield Console(service, visitor, browser)
+
+
+@pytest.fixture
+def start_console(broker, service, cleanup):
+    """A function that starts another console with flags for the shared analytics service, and signs in to it."""
+
+    def start(*flags):
+        other = ServicesProcess(
+            broker, ["console"], "--console-messages", "--services-analytics-url", service.url, *flags
+        )
+        cleanup.callback(other.kill)
+        return sign_in(other.start(), service.root)
+
+    return start
 
 
 def test_query_shows_rows_as_text_and_errors_with_their_position(console):
@@ -146,7 +161,7 @@ def test_connector_is_created_from_its_class_and_shows_its_error(broker, service
     console.change("delete-connector", "Deleted connector delta.")
 
 
-def test_read_only_console_runs_only_queries(service, start_console):
+def test_read_only_console_runs_only_queries(start_console):
     visitor = start_console("--console-read-only")
     assert "lamp" in query(visitor, "-- All orders\r\nSELECT * FROM orders")
     for sql in ("CREATE MATERIALIZED VIEW kept AS SELECT * FROM orders", "/* SELECT */ DROP MATERIALIZED VIEW spent"):
