@@ -248,7 +248,11 @@ fn pagination(location: &Location, key: &str, page: usize, rows: usize) -> Html 
         div.pagination {
             span.muted { (format::count((page - 1) * PAGE_ROWS + 1)) "–" (format::count(rows.min(page * PAGE_ROWS))) " of " (format::count(rows)) }
             @for (label, to) in links {
-                a.button href=[(to != page && (1..=pages).contains(&to)).then(|| location.clone().with(key, to))] { (label) }
+                @if to != page && (1..=pages).contains(&to) {
+                    a.button href=(location.clone().with(key, to)) { (label) }
+                } @else {
+                    button type="button" disabled { (label) }
+                }
             }
         }
     }
