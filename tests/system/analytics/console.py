@@ -23,7 +23,6 @@ class Console:
         self.service, self.browser = service, browser
         name, value = visitor.cookie.split("=", 1)
         browser.call("Network.setCookie", name=name, value=value, url=service.console)
-        browser.resize(1280, 720)
 
     def visit(self, path):
         return self.browser.open(self.service.console + path)

@@ -83,7 +83,6 @@ def shared_site(unstarted_broker, pytestconfig):
         broker.node.shards = 2
         broker.memory = "512MiB"
     with Browser() as browser:
-        browser.resize(1440, 900)
         yield Site(broker.start(), browser, pytestconfig.getoption("screenshots"))
 
 

@@ -38,6 +38,7 @@ class Browser:
         self.session = self.call("Target.attachToTarget", flatten=True, **tab)
         self.call("Runtime.enable")
         self.call("Log.enable")
+        self.resize(1280, 800)
         return self
 
     def __exit__(self, *_):

@@ -219,7 +219,7 @@ mod tests {
         let html = diff("a\n<b>\n", "a\nc\n").into_string();
         assert_eq!(
             html,
-            "<pre>  a\n<del>- &lt;b&gt;\n</del><ins>+ c\n</ins></pre>"
+            "<pre tabindex=\"0\">  a\n<del>- &lt;b&gt;\n</del><ins>+ c\n</ins></pre>"
         );
         let long = "a\n".repeat(LINES_MAX + 1);
         assert!(diff(&long, &long).into_string().contains("Only the first"));
