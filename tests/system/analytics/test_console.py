@@ -7,8 +7,10 @@ import pytest
 
 from system.analytics.console import Console, query, sign_in
 from system.harness.browser import Browser
+from system.harness.ports import wait_for_port
 from system.harness.services import ServicesProcess
 from system.harness.visitor import MARKUP, field
+from system.harness.web import authority
 
 pytestmark = pytest.mark.brokers("standalone", "kafka")
 
@@ -51,7 +53,8 @@ def start_console(broker, service, cleanup):
             broker, ["console"], "--console-messages", "--services-analytics-url", service.url, *flags
         )
         cleanup.callback(other.kill)
-        return sign_in(other.start(), service.root)
+        wait_for_port(other.start().process, authority(other.urls["console"]))
+        return sign_in(other, service.root)
 
     return start
 

@@ -117,7 +117,7 @@ def test_schemas_are_used_only_where_they_belong(site, work, own_console):
     def register(subject, schema):
         visitor.change("register-schema", subject=subject, format="AVRO", schema=json.dumps(schema))
 
-    flags = ["--registry", free_address(), "--console-messages", "--console-mask", "cards:number"]
+    flags = ["--registry", free_address(), "--console-messages", "--console-mask", "cards:number,cards:holder_name"]
     console, address = own_console(*flags, services="console,registry")
     visitor, cli = Visitor(console), Cli("broker", address, str(work))
     visitor.shows("/schemas", "There are no subjects")
@@ -147,6 +147,18 @@ def test_schemas_are_used_only_where_they_belong(site, work, own_console):
     produce(cli, "cards", {"value": binary(b"\0\0\0\0\2" + payload)}, {"value": binary(b"\0\0\0\0\x63" + payload)})
     lines = visitor.get("/messages/download?topic=cards&records=0-0.0-1").splitlines()
     assert [json.loads(line)["value"] for line in lines] == ['{"number":"[masked]"}', "[masked: cannot be parsed]"]
+
+    # Protobuf is masked by the names in its file, and an edit keeps the message type.
+    proto = 'syntax = "proto3"; message First { int32 n = 1; } message Holder { string holder_name = 1; }'
+    visitor.change("register-schema", subject="holders", format="PROTOBUF", schema=proto)
+    holder = {"value": '{"holder_name":"alice"}', "value-subject": "holders", "value-message": "Holder"}
+    for topic in ("cards", "totals"):
+        visitor.change("produce", topic=topic, **holder)
+    masked = json.loads(visitor.get("/messages/download?topic=cards&records=0-2"))
+    assert masked["value"] == '{"holder_name":"[masked]"}'
+    url = f"{visitor.origin}/message?topic=totals&partition=0&offset=4"
+    edit(site.browser, url, "edited", value='{"holder_name":"carol"}')
+    assert stored(visitor, "totals", 5)[1] == stored(visitor, "totals", 4)[1].replace(b"alice", b"carol")
 
     for name, page in (("schemas", "/schemas"), ("schema", "/schema?subject=cards-value")):
         site.browser.open(visitor.origin + page)
