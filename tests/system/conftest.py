@@ -30,6 +30,11 @@ from system.harness.cluster import Cluster, NamespaceCluster, StableCluster, Sta
 from system.harness.foreground import Foreground  # noqa: E402
 from system.harness.kafka import Kafka  # noqa: E402
 
+# A developer's own settings must not send a test's commands to a real cluster.
+for name in list(os.environ):
+    if re.fullmatch(r"TAILWATER_(BOOTSTRAP|PROFILE|COMMAND_CONFIG|\w+_URL)", name):
+        del os.environ[name]
+
 BROKERS = {"standalone": Standalone, "cluster": StableCluster, "kafka": Kafka}
 # The directories of the running fixtures, whose logs a failure shows.
 WORK_DIRS = pytest.StashKey[list]()
