@@ -1,6 +1,6 @@
 //! Output for people: messages, tables and progress bars, with untrusted text escaped. The broker's
-//! commands and the client commands both use it. [`Encoding`] and [`SchemaIdCheck`] decide how the
-//! commands and the console show binary keys and values.
+//! commands and the client commands both use it. [`Encoding`] decides how the commands and the
+//! console show binary keys and values.
 //!
 //! ```
 //! use tailwater_terminal::{counted, notice};
@@ -20,7 +20,6 @@ mod escape;
 mod plural;
 mod progress;
 mod safe_output;
-mod schema_id_check;
 pub mod table;
 mod version;
 
@@ -31,7 +30,6 @@ pub use escape::{one_line, print_notice};
 pub use plural::counted;
 pub use progress::Progress;
 pub use safe_output::{TerminalSafe, is_shell_word, shell_word};
-pub use schema_id_check::{SchemaIdCheck, SchemaIdPrefix};
 pub use version::{IS_OPTIMIZED, UNOPTIMIZED, version};
 
 /// A usage error: invalid arguments or settings.

@@ -67,6 +67,16 @@ def test_avro_keeps_its_schema_and_all_that_is_not_changed(broker, cli, transfor
     assert registry.get_versions(f"{name}-value") == [1]
 
 
+def test_key_is_decoded_only_with_a_schema_of_its_subject(broker, cli, transforms, registry):
+    avro_topic, binary_topic = broker.topic(), broker.topic()
+    # In the second topic, the same bytes are a Java Long.
+    key = serialize(registry, avro_topic, '"long"', -8257, "key")
+    for topic, is_decoded in ((avro_topic, b"true"), (binary_topic, b"false")):
+        broker.produce(topic, [(key, b"0")])
+        name = transforms.create(topic=topic, jq=".value = (.key == -8257)")
+        assert transforms.values(name) == [is_decoded]
+
+
 def test_value_that_no_longer_fits_needs_a_schema_of_the_output(broker, cli, transforms, registry):
     topic = broker.topic()
     broker.produce(topic, [serialize(registry, topic, avro(*FIELDS), ORDER)])

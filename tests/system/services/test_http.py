@@ -1,5 +1,6 @@
 """The stateless HTTP API and live streams."""
 
+import base64
 import contextlib
 import functools
 import http.server
@@ -61,6 +62,22 @@ def test_records_are_encoded_and_decoded_with_schemas(stack):
     request("POST", f"{url}?schema=latest", {"a": "one"}).rejected(42202)
     [read] = request("GET", url).ok()["records"]
     assert (read["value"], read["value_schema_id"]) == ({"a": 1}, schema_id)
+
+
+def test_binary_key_is_not_taken_for_a_schema_id(stack):
+    topic = stack.topic()
+    url = f"{stack.api}/v1/topics/{topic}/records"
+    schema_id = request("POST", f"{stack.registry}/subjects/{topic}-value/versions", {"schema": '"long"'}).ok()["id"]
+    # As a Java Long, these bytes are a positive number. With the schema, they are -8257.
+    data = base64.b64encode(schema_id.to_bytes(5) + b"\x81\x81\x01").decode()
+    sent = {"key": data, "key_encoding": "base64", "value": data, "value_encoding": "base64"}
+    request("POST", f"{url}/batch", [sent]).ok()
+
+    [read] = request("GET", url).ok()["records"]
+    assert (read["key"], read["key_encoding"], read["value"]) == (data, "base64", -8257)
+
+    request("POST", f"{stack.registry}/subjects/{topic}-key/versions", {"schema": '"long"'}).ok()
+    assert request("GET", url).ok()["records"][0]["key"] == -8257
 
 
 @any_broker

@@ -11,10 +11,11 @@ use clap::builder::PossibleValuesParser;
 use clap::{Args, ValueEnum};
 use tailwater_client::Record;
 use tailwater_schema::{
-    RegistryClient, RegistryError, SchemaPayload, schema_id_header, split_schema_id, subject_name,
+    RegistryClient, RegistryError, SchemaIdCheck, SchemaIdPrefix, SchemaPayload, schema_id_header,
+    split_schema_id, subject_name,
 };
 use tailwater_settings::client::Target;
-use tailwater_terminal::{Encoding, SchemaIdCheck, SchemaIdPrefix, notice};
+use tailwater_terminal::{Encoding, notice};
 
 use crate::record_part::{Part, encoding_names};
 use crate::registry::RegistryArgs;
@@ -242,13 +243,7 @@ impl Detector {
             is_key: input.part.is_key(),
             size_bytes: input.bytes.len(),
         };
-        let has_schema = || match registry.has_schema(&subject, id) {
-            Err(RegistryError::Rejected {
-                status: 403 | 404, ..
-            }) => Ok(false),
-            response => response,
-        };
-        if input.id_header().is_some() || self.check.is_schema_id(prefix, has_schema)? {
+        if input.id_header().is_some() || self.check.is_schema_id(registry, prefix)? {
             let json = self
                 .mapping
                 .decode(&registry.schema(id)?.schema, &payload)?;

@@ -3,7 +3,7 @@
 //!
 //! [`Schema`] parses and compares schemas, and converts records to and from JSON, by calling the
 //! crate of the schema's format. [`RegistryClient`] fetches and registers schemas over HTTP, and
-//! [`RecordDecoder`] uses that client to show Kafka records as JSON.
+//! [`SchemaIdCheck`] asks it whether bytes that start like a schema ID really have one.
 //!
 //! ```
 //! use tailwater_schema::{CompatibilityLevel, Schema, SchemaType};
@@ -18,14 +18,14 @@
 mod cache;
 mod client;
 mod compatibility;
-mod decoder;
+mod id_check;
 pub mod rest;
 mod schema;
 mod wire_format;
 
 pub use client::{Decoded, RegistryClient, RegistryError, SubjectVersion};
 pub use compatibility::{CompatibilityLevel, UnknownCompatibilityLevel};
-pub use decoder::RecordDecoder;
+pub use id_check::{SchemaIdCheck, SchemaIdPrefix};
 pub use rest::is_confidential;
 pub use schema::{EncodeOptions, Reference, Schema, SchemaSource, SchemaType, UnknownSchemaType};
 pub use tailwater_schema_avro::UnionStyle;

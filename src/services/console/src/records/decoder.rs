@@ -9,9 +9,10 @@ use bytes::Bytes;
 use maud::Html;
 use tailwater_client::Record;
 use tailwater_schema::{
-    RegistryClient, RegistryError, schema_id_header, split_schema_id, subject_name,
+    RegistryClient, RegistryError, SchemaIdCheck, SchemaIdPrefix, schema_id_header,
+    split_schema_id, subject_name,
 };
-use tailwater_terminal::{Encoding, EncodingError, SchemaIdCheck, SchemaIdPrefix};
+use tailwater_terminal::{Encoding, EncodingError};
 
 use super::mask::TopicMask;
 use crate::context::Console;
@@ -312,8 +313,7 @@ impl Decoder {
                 is_key: part == Part::Key,
                 size_bytes: bytes.len(),
             };
-            self.id_check
-                .is_schema_id(prefix, || has_schema(registry, &subject, id))
+            self.id_check.is_schema_id(registry, prefix)
         };
 
         let decoded = match is_schema_id {
@@ -339,19 +339,5 @@ impl Decoder {
                 Err(reason)
             }
         }
-    }
-}
-
-/// Returns whether the registry shows the user that `subject` has the schema with this ID.
-fn has_schema(
-    registry: &RegistryClient,
-    subject: &str,
-    id: i32,
-) -> std::result::Result<bool, RegistryError> {
-    match registry.has_schema(subject, id) {
-        Err(RegistryError::Rejected {
-            status: 403 | 404, ..
-        }) => Ok(false),
-        result => result,
     }
 }

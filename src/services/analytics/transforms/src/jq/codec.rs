@@ -20,8 +20,8 @@ use tailwater_client::{Header, Record};
 use tailwater_jobs::JobError;
 use tailwater_jq::{Field, Val, to_bytes, to_json};
 use tailwater_schema::{
-    RegisteredSchema, RegistryClient, RegistryError, SchemaPayload, join_schema_id,
-    schema_id_header, split_schema_id, subject_name,
+    RegisteredSchema, RegistryClient, RegistryError, SchemaIdCheck, SchemaIdPrefix, SchemaPayload,
+    join_schema_id, schema_id_header, split_schema_id, subject_name,
 };
 use tailwater_source::{SourceError, ValueDecoder};
 
@@ -37,6 +37,7 @@ pub(super) struct Codec {
     output_schema: OutputSchema,
     registry: Option<RegistryClient>,
     decoder: ValueDecoder,
+    id_check: SchemaIdCheck,
     /// The IDs of the input schemas that have been registered, by output topic. Only schemas that
     /// the registry has accepted are added, so its limits bound them.
     registered: BTreeMap<String, BTreeSet<i32>>,
@@ -54,12 +55,17 @@ impl Codec {
             output_schema,
             registry: registry.cloned(),
             decoder: ValueDecoder::new(registry.cloned()),
+            id_check: SchemaIdCheck::default(),
             registered: BTreeMap::new(),
         }
     }
 
     /// Returns a record's key or value as JSON if it has a schema, and otherwise unchanged.
-    pub(super) fn decode(&mut self, record: &Record) -> Result<Option<Bytes>, Fault> {
+    pub(super) fn decode(&mut self, topic: &str, record: &Record) -> Result<Option<Bytes>, Fault> {
+        if self.is_key && self.is_false_schema_id(topic, record)? {
+            return Ok(record.key.clone());
+        }
+
         let decoded = if self.is_key {
             self.decoder.key(record)
         } else {
@@ -76,6 +82,30 @@ impl Codec {
             Err(SourceError::Undecodable(reason)) => Err(Fault::Record(reason)),
             Err(error) => Err(JobError::from(error).into()),
         }
+    }
+
+    /// Returns whether a key only starts like a schema ID, as a big-endian number can. A user who
+    /// has asked for the input's schema has said that the keys have one.
+    fn is_false_schema_id(&mut self, topic: &str, record: &Record) -> Result<bool, Fault> {
+        if self.output_schema == OutputSchema::Input || self.id_header(&record.headers).is_some() {
+            return Ok(false);
+        }
+        let Some(registry) = &self.registry else {
+            return Ok(false);
+        };
+        let key = record.key.as_deref().unwrap_or_default();
+        let Some(split) = split_schema_id(key, None) else {
+            return Ok(false);
+        };
+
+        let prefix = SchemaIdPrefix {
+            subject: &subject_name(topic, true),
+            id: split.id,
+            is_key: true,
+            size_bytes: key.len(),
+        };
+        let is_schema_id = self.id_check.is_schema_id(registry, prefix);
+        Ok(!is_schema_id.map_err(input_schema_fault)?)
     }
 
     /// Returns the key or value of a result for `topic`. The result's `headers` keep a schema ID

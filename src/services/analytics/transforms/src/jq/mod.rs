@@ -134,10 +134,10 @@ impl Converter {
             ..Record::default()
         };
         if self.fields.contains(Field::Key) {
-            decoded.key = self.keys.decode(record)?;
+            decoded.key = self.keys.decode(&source.topic, record)?;
         }
         if self.fields.contains(Field::Value) {
-            decoded.value = self.values.decode(record)?;
+            decoded.value = self.values.decode(&source.topic, record)?;
         }
         if self.fields.contains(Field::Headers) {
             decoded.headers.clone_from(&record.headers);

@@ -15,7 +15,10 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
 use tailwater_client::{Fetched, Header, Record, Undecodable};
-use tailwater_schema::{RegistryClient, RegistryError, schema_id_header};
+use tailwater_schema::{
+    Decoded, RegistryClient, RegistryError, SchemaIdCheck, SchemaIdPrefix, schema_id_header,
+    split_schema_id, subject_name,
+};
 use tailwater_service::WorkerPool;
 use utoipa::ToSchema;
 
@@ -210,8 +213,46 @@ fn compact(json: &str, depth_max: usize) -> Option<String> {
     Some(compacted)
 }
 
-/// The schema IDs, as their bytes, that the registry has rejected for one page.
-type UnknownSchemas = HashSet<Vec<u8>>;
+/// What one page has learned about the schemas of its topic.
+struct PageSchemas<'a> {
+    topic: &'a str,
+    /// The schema IDs, as their bytes, that the registry has rejected.
+    rejected: HashSet<Vec<u8>>,
+    id_check: SchemaIdCheck,
+}
+
+impl PageSchemas<'_> {
+    /// Returns the number of requests to the registry that have found no usable schema.
+    fn unknown_count(&self) -> usize {
+        self.rejected.len() + self.id_check.unconfirmed_count()
+    }
+
+    /// Decodes a key or value. Returns `None` if it has no schema ID, or only seems to have one.
+    fn decode(
+        &mut self,
+        registry: &RegistryClient,
+        record: &Record,
+        part: Part,
+    ) -> Result<Option<Decoded>, RegistryError> {
+        let bytes = part.of(record).unwrap_or_default();
+        let header = id_header(record, part);
+        if header.is_none()
+            && let Some(split) = split_schema_id(bytes, None)
+        {
+            let is_key = part == Part::Key;
+            let prefix = SchemaIdPrefix {
+                subject: &subject_name(self.topic, is_key),
+                id: split.id,
+                is_key,
+                size_bytes: bytes.len(),
+            };
+            if !self.id_check.is_schema_id(registry, prefix)? {
+                return Ok(None);
+            }
+        }
+        registry.decode(bytes, header)
+    }
+}
 
 /// The settings with which one caller's records are rendered.
 #[derive(Clone)]
@@ -251,6 +292,7 @@ impl Renderer {
     /// Fails while the registry is needed and unavailable, so that an outage does not change a
     /// record's encoding.
     pub async fn render(&self, fetched: Fetched) -> Result<Page, ApiError> {
+        let topic = Arc::clone(&fetched.topic);
         let partition = fetched.partition;
         let next_offset = fetched.next_offset;
 
@@ -262,7 +304,7 @@ impl Renderer {
         let may_block = fetched.records.iter().any(has_schema);
         let bytes: usize = fetched.records.iter().map(record_bytes).sum();
         if !may_block && bytes <= INLINE_BYTES_MAX && fetched.undecodable.is_empty() {
-            return self.page(partition, fetched.into_entries(), next_offset);
+            return self.page(&topic, partition, fetched.into_entries(), next_offset);
         }
 
         // Otherwise use a worker thread, from the pool for blocking calls or from the pool for CPU
@@ -273,13 +315,15 @@ impl Renderer {
         } else {
             WorkerPool::Compute
         };
-        let render = move |_: &_| renderer.page(partition, fetched.into_entries(), next_offset);
+        let render =
+            move |_: &_| renderer.page(&topic, partition, fetched.into_entries(), next_offset);
         pool.run(&self.principal, render).await?
     }
 
     /// Renders entries until the page is full. `next_offset` is the offset after all entries.
     fn page(
         &self,
+        topic: &str,
         partition: i32,
         entries: impl IntoIterator<Item = Result<Record, Undecodable>>,
         next_offset: i64,
@@ -289,9 +333,13 @@ impl Renderer {
             records: Vec::new(),
             next_offset,
         };
-        let mut unknown = UnknownSchemas::new();
+        let mut schemas = PageSchemas {
+            topic,
+            rejected: HashSet::new(),
+            id_check: SchemaIdCheck::default(),
+        };
         for entry in entries {
-            if page.bytes.len() >= PAGE_BYTES || unknown.len() >= UNKNOWN_SCHEMAS_MAX {
+            if page.bytes.len() >= PAGE_BYTES || schemas.unknown_count() >= UNKNOWN_SCHEMAS_MAX {
                 page.next_offset = offset_of(&entry);
                 break;
             }
@@ -300,7 +348,7 @@ impl Renderer {
                 page.bytes.push(b',');
             }
             let start = page.bytes.len();
-            let rendered = self.record(partition, &entry, &mut unknown)?;
+            let rendered = self.record(partition, &entry, &mut schemas)?;
             serde_json::to_writer(&mut page.bytes, &rendered).expect("a record is serializable");
             page.records
                 .push((rendered.offset, start..page.bytes.len()));
@@ -312,13 +360,13 @@ impl Renderer {
         &self,
         partition: i32,
         entry: &Result<Record, Undecodable>,
-        unknown: &mut UnknownSchemas,
+        schemas: &mut PageSchemas<'_>,
     ) -> Result<RenderedRecord, ApiError> {
         let omitted = || Field::new(None, Encoding::Omitted);
         let (key, value, headers) = match entry {
             Ok(record) if record_bytes(record) <= RECORD_BYTES_MAX => (
-                self.field(record, Part::Key, unknown)?,
-                self.field(record, Part::Value, unknown)?,
+                self.field(record, Part::Key, schemas)?,
+                self.field(record, Part::Value, schemas)?,
                 record.headers.iter().map(render_header).collect(),
             ),
             _ => (omitted(), omitted(), Vec::new()),
@@ -365,15 +413,14 @@ impl Renderer {
         &self,
         record: &Record,
         part: Part,
-        unknown: &mut UnknownSchemas,
+        schemas: &mut PageSchemas<'_>,
     ) -> Result<Field, ApiError> {
         let bytes = part.of(record);
         if let Some(registry) = &self.registry
-            && let Some(bytes) = bytes
             && let Some(id) = self.schema_id(record, part)
-            && !unknown.contains(id)
+            && !schemas.rejected.contains(id)
         {
-            match registry.decode(bytes, id_header(record, part)) {
+            match schemas.decode(registry, record, part) {
                 Ok(Some(decoded)) => {
                     if let Some(field) = Field::json(&decoded.json, Some(decoded.id)) {
                         return Ok(field);
@@ -388,7 +435,7 @@ impl Renderer {
                     if error.is_transient() {
                         return Err(error);
                     }
-                    unknown.insert(id.to_vec());
+                    schemas.rejected.insert(id.to_vec());
                 }
             }
         }
@@ -439,7 +486,7 @@ mod tests {
     }
 
     fn line(value: &[u8], requested: RequestedEncoding) -> String {
-        let page = renderer(requested).page(0, [Ok(Record::new(value.to_vec()))], 1);
+        let page = renderer(requested).page("t", 0, [Ok(Record::new(value.to_vec()))], 1);
         String::from_utf8(page.expect("no registry is needed").bytes).expect("JSON is UTF-8")
     }
 
@@ -480,7 +527,7 @@ mod tests {
             offset,
             ..Record::new(vec![b'a'; PAGE_BYTES / 2])
         };
-        let page = renderer(Text).page(0, [3, 5, 8].map(record).map(Ok), 10);
+        let page = renderer(Text).page("t", 0, [3, 5, 8].map(record).map(Ok), 10);
         let page = page.expect("no registry is needed");
         assert_eq!((page.records.len(), page.next_offset), (2, 8));
     }

@@ -7,8 +7,10 @@
 
 use std::collections::HashSet;
 
-/// The sizes in bytes of the fixed-size [encodings](crate::Encoding) that have room for a schema
-/// ID: a long or a double, and a UUID.
+use crate::{RegistryClient, RegistryError};
+
+/// The sizes in bytes of the fixed-size types that have room for a schema ID: a long or a double,
+/// and a UUID.
 const AMBIGUOUS_SIZES: [usize; 2] = [8, 16];
 
 /// The number of negative responses that are remembered. At the limit, all are forgotten.
@@ -39,16 +41,17 @@ pub struct SchemaIdCheck {
 }
 
 impl SchemaIdCheck {
-    /// Returns whether to treat the prefix as a schema ID. `has_schema` asks the registry whether
-    /// the subject has the schema, and is called only when the result depends on the response.
+    /// Returns whether to treat the prefix as a schema ID. Blocks while it asks the registry, which
+    /// it does only when the result depends on the response.
     ///
     /// # Errors
-    /// Returns the error of `has_schema`.
-    pub fn is_schema_id<E>(
+    /// Fails if the registry is unreachable or rejects the credentials. A schema that does not
+    /// exist, or that the user may not see, gives `false`.
+    pub fn is_schema_id(
         &mut self,
+        registry: &RegistryClient,
         prefix: SchemaIdPrefix<'_>,
-        has_schema: impl FnOnce() -> Result<bool, E>,
-    ) -> Result<bool, E> {
+    ) -> Result<bool, RegistryError> {
         if !prefix.is_key && !AMBIGUOUS_SIZES.contains(&prefix.size_bytes) {
             return Ok(true);
         }
@@ -57,8 +60,13 @@ impl SchemaIdCheck {
         if self.unconfirmed.contains(&entry) {
             return Ok(false);
         }
-        if has_schema()? {
-            return Ok(true);
+        match registry.has_schema(prefix.subject, prefix.id) {
+            Ok(true) => return Ok(true),
+            Ok(false)
+            | Err(RegistryError::Rejected {
+                status: 403 | 404, ..
+            }) => {}
+            Err(error) => return Err(error),
         }
 
         if self.unconfirmed.len() >= UNCONFIRMED_MAX {
@@ -66,5 +74,10 @@ impl SchemaIdCheck {
         }
         self.unconfirmed.insert(entry);
         Ok(false)
+    }
+
+    /// Returns the number of remembered negative responses, each of which has cost a request.
+    pub fn unconfirmed_count(&self) -> usize {
+        self.unconfirmed.len()
     }
 }
