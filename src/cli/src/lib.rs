@@ -439,8 +439,8 @@ fn error_code_hint(error: &Error) -> Option<&'static str> {
                  controller or a replica is missing"
         }
         Some(SASL_AUTHENTICATION_FAILED) => {
-            "check the credentials, and on Amazon MSK the IAM policy; the broker's log has the \
-             reason"
+            "check the credentials (with AWS_MSK_IAM, also the IAM policy); the broker's log has \
+             the reason"
         }
         Some(ILLEGAL_SASL_STATE) => {
             "set security.protocol=PLAINTEXT (SSL with TLS), or select a SASL listener with -b \

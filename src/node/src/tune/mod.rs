@@ -377,7 +377,8 @@ impl Tune {
         let experiments = &findings.experiments;
         ensure!(
             experiments.is_empty() || experiments.iter().any(Experiment::is_measured),
-            "no setting could be measured in {:?}; the verdicts say why",
+            "no setting could be measured; the verdicts say why. Run `tune` again when the host is \
+             idle, or with a --budget above {:?}",
             self.budget
         );
         Ok(())
