@@ -134,6 +134,8 @@ def test_views_transforms_lineage_and_charts(console, visitor):
     console.change(
         "create-job", "Created", name="piped", source="topics: [copied]", steps="[jq: .]", output="topic: piped"
     )
+    console.visit("/cdc")
+    console.expect("cdc", "There are no captures")
     console.visit("/view?name=spent")
     console.expect("view", "Watermark")
     # A rate needs two samples, which the page takes when it refreshes.
@@ -158,6 +160,8 @@ def test_connector_is_created_from_its_class_and_shows_its_error(broker, service
         config=json.dumps({"topics": topic, "location": f"{broker.work}/delta"}),
     )
     console.expect("connectors", "Available classes")
+    console.visit("/connector-class?name=tailwater.DeltaSink")
+    console.expect("connector-class", "location")
     service.wait_for_state("sinks", "delta", "failed", user=service.root)
     console.visit("/connector?name=delta")
     console.expect("connector", "offset 3")

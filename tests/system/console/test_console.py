@@ -51,8 +51,7 @@ def test_every_page_renders(site):
         ("broker", "/broker?id=1", "Source"),
         ("latency", "/latency?percentile=50&last=3600", latency),
         ("security", "/security?tab=quotas", "Set quota"),
-        ("links", "/links", "There are no links"),
-        ("fleet", "/fleet", "No edge site"),
+        ("no-links", "/links", "There are no links"),
         ("query", "/query", "no analytics service"),
         ("missing", "/topic?name=missing", "Not found"),
     ):
@@ -62,6 +61,26 @@ def test_every_page_renders(site):
         site.visit("/latency?api=Produce")
         site.browser.evaluate("document.querySelector('.heat-map a').dispatchEvent(new MouseEvent('click'))")
         site.browser.wait_for("Slowest Produce requests from", "#slow")
+
+
+@pytest.mark.brokers("standalone")
+def test_pages_of_links_sites_and_gateways_render(site, work, own_console):
+    console, address = own_console("--console-gateways", f"http://{free_address()}")
+    cli = Cli("broker", address, str(work))
+    cli.run("links", "create", "east", "--from", site.broker.bootstrap, "--topics", "orders")
+    Visitor(console).shows("/link?name=east", "orders</a>")
+    site.open.change("enroll-site", name="oslo", labels="region=north", upstream=site.broker.sasl_bootstrap)
+
+    for name, url, text in (
+        ("links", f"{console}/links", "east"),
+        ("link", f"{console}/link?name=east", "Time behind"),
+        ("gateways", f"{console}/gateways", "No gateway has responded"),
+        ("fleet", f"{site.open.address}/fleet", "oslo"),
+        ("site", f"{site.open.address}/site?name=oslo", "Assigned revision"),
+    ):
+        assert text in site.browser.open(f"http://{url}"), (url, site.browser.text())
+        site.inspect(name)
+    site.visit("/topics")
 
 
 def test_accessibility_check_finds_poor_contrast(site):

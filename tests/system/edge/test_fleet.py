@@ -14,7 +14,6 @@ from confluent_kafka.admin import ConfigResource
 from system import ROOT
 from system.edge.sites import site_file
 from system.harness import network
-from system.harness.accessibility import check_page
 from system.harness.browser import Browser
 from system.harness.cli import BINARY
 from system.harness.cluster import AUTHORIZER, Standalone
@@ -310,7 +309,6 @@ def test_console_rejects_a_form_of_an_older_revision(hub, new_site):
         browser.open(f"{hub.urls['console']}/fleet")
         browser.submit("form", user=name, password=password)
         browser.wait_for(site.name)
-        check_page(browser)
         for is_stale in (True, False):
             browser.open(f"{hub.urls['console']}/site?name={site.name}")
             browser.click("[data-open=configure-site]")
@@ -319,7 +317,6 @@ def test_console_rejects_a_form_of_an_older_revision(hub, new_site):
             browser.submit("dialog[open] form", labels="")
             browser.submit("form[action='./confirm']")
             browser.wait_for("changed by someone else" if is_stale else "Configured")
-        check_page(browser)
         assert not browser.problems
     assert (site.status()["labels"], hub.command("fleet", "export", site.name)) == ("", "edge: {}\n")
 

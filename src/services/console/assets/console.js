@@ -118,6 +118,7 @@ on("submit", "[data-change]", async (form, event) => {
     review.appendChild(document.createElement("footer")).append(back);
   }
   if (!review.open) review.showModal();
+  find("input[required], [data-close]", review).focus();
 });
 
 // Charts

@@ -95,7 +95,7 @@ fn editor(draft: &Draft) -> Html {
     html! {
         (part("Key", &draft.key, 1))
         (part("Value", &draft.value, 7))
-        (area("Headers, one key=value per line", "headers", &draft.headers.join("\n"), 2))
+        (area("Headers, one key=value per line", "headers", &draft.headers.join("\n"), 3))
         p.muted { "What you do not change keeps its exact bytes. A key or value that you clear becomes null." }
     }
 }
