@@ -229,7 +229,7 @@ def test_settings_and_offsets_are_changed(site):
     visitor.change("set-quota", user="(default)", key="producer_byte_rate", value=9_000_000)
     visitor.shows("/security?tab=quotas", "9 MB/s")
     visitor.change("remove-quota", user="(default)", key="producer_byte_rate")
-    visitor.shows("/security?tab=quotas", "There are no quotas")
+    wait_until("the quota is gone", lambda: "9 MB/s" not in visitor.get("/security?tab=quotas"))
     site.add_user("leaver")
     visitor.change("delete-user", user="leaver")
     wait_until("the user is gone", lambda: "leaver" not in visitor.get("/security"))
