@@ -75,7 +75,7 @@ pub(crate) async fn file(cx: &mut Context) -> Result<Response> {
 
 fn too_large() -> ConsoleError {
     ConsoleError::Invalid(format!(
-        "A download has at most {PAGE_RECORDS} messages and {} MiB. Use `tailwater export`.",
+        "A download has at most {PAGE_RECORDS} messages and {} MiB. Use `tailwater topics export`.",
         FILE_BYTES_MAX >> 20
     ))
 }
