@@ -81,6 +81,6 @@ def test_check_ends_at_its_timeout_whatever_the_requests_may_take(new, words, su
     cli = new("unstarted").cli
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
-        flags = ["--admin", address] if words == ["ready"] else ["-b", address, "-X", "request.timeout.ms=3600000"]
+        flags = ["--admin" if words == ["ready"] else "-b", address, "-X", "request.timeout.ms=3600000"]
         line = cli.text("check", *words, *flags, "--timeout", "300ms", status=UNKNOWN)
     assert f"{subject} could not be checked (no result within --timeout 300ms)" in line
