@@ -3,23 +3,14 @@
 //! Both commands select partitions with `--topic` and `--partition`. They first print what they
 //! would change, and apply the change only with `--execute`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use clap::Args;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ZonedDateTime};
 use serde_json::json;
-use tailwater_client::kafka_protocol::messages::delete_share_group_offsets_request::DeleteShareGroupOffsetsRequestTopic;
-use tailwater_client::kafka_protocol::messages::offset_delete_request::{
-    OffsetDeleteRequestPartition, OffsetDeleteRequestTopic,
-};
-use tailwater_client::kafka_protocol::messages::{
-    DeleteShareGroupOffsetsRequest, FindCoordinatorRequest, GroupId, OffsetDeleteRequest,
-};
-use tailwater_client::kafka_protocol::protocol::StrBytes;
 use tailwater_client::{
-    Committed, Error, ErrorCode, OffsetQuery, TopicPartition, block_on, topic_name,
+    Committed, DeletedOffsets, Error, ErrorCode, OffsetQuery, TopicPartition, block_on,
 };
 use tailwater_security::Operation;
 use tailwater_settings::client::BlockingClient;
@@ -134,9 +125,6 @@ struct OffsetChange {
     current_offset: i64,
     new_offset: i64,
 }
-
-/// The error code with which a broker has responded for each partition; 0 is success.
-type ErrorCodes = BTreeMap<TopicPartition, i16>;
 
 /// A topic that `--topic` names.
 struct TopicSelection<'a> {
@@ -380,99 +368,17 @@ impl DeleteOffsets {
         if !self.execute.is_confirmed() {
             return Ok(());
         }
-        let coordinator = self.find_coordinator(&mut client)?;
+        let partitions: Vec<TopicPartition> = selected.into_keys().collect();
         let codes = if is_share_group {
-            self.delete_share_offsets(&mut client, coordinator, &selected)?
+            block_on(client.delete_share_offsets(&self.group, &partitions))?
         } else {
-            self.delete_consumer_offsets(&mut client, coordinator, &selected)?
+            block_on(client.delete_offsets(&self.group, &partitions))?
         };
         self.report(&codes)
     }
 
-    fn group_id(&self) -> GroupId {
-        GroupId(StrBytes::from_string(self.group.clone()))
-    }
-
-    /// Returns the ID of the broker that coordinates the group.
-    fn find_coordinator(&self, client: &mut BlockingClient) -> Result<i32, Error> {
-        // Version 3 is the last one that has a single key.
-        let request = FindCoordinatorRequest::default().with_key(self.group_id().0);
-        let response = block_on(client.custom_request(None, 3, &request))?;
-        self.check(response.error_code, response.error_message.as_deref())?;
-        Ok(response.node_id.0)
-    }
-
-    /// Checks an error code that applies to the whole group.
-    fn check(&self, code: i16, message: Option<&str>) -> Result<(), Error> {
-        let what = || format!("deleting offsets of group {}", self.group);
-        Error::check(code, message, what)
-            .map_err(|error| error.on_group(Operation::Delete, &self.group))
-    }
-
-    fn delete_consumer_offsets(
-        &self,
-        client: &mut BlockingClient,
-        coordinator: i32,
-        selected: &Committed,
-    ) -> Result<ErrorCodes, Error> {
-        let mut by_topic: BTreeMap<&str, Vec<_>> = BTreeMap::new();
-        for name in selected.keys() {
-            let partition =
-                OffsetDeleteRequestPartition::default().with_partition_index(name.partition);
-            by_topic.entry(&name.topic).or_default().push(partition);
-        }
-        let topics = by_topic.into_iter().map(|(topic, partitions)| {
-            OffsetDeleteRequestTopic::default()
-                .with_name(topic_name(topic))
-                .with_partitions(partitions)
-        });
-        let request = OffsetDeleteRequest::default()
-            .with_group_id(self.group_id())
-            .with_topics(topics.collect());
-
-        let response = block_on(client.custom_request(Some(coordinator), 0, &request))?;
-        self.check(response.error_code, None)?;
-
-        let mut codes = ErrorCodes::new();
-        for topic in &response.topics {
-            for partition in &topic.partitions {
-                let name =
-                    TopicPartition::new(Arc::from(&*topic.name.0), partition.partition_index);
-                codes.insert(name, partition.error_code);
-            }
-        }
-        Ok(codes)
-    }
-
-    fn delete_share_offsets(
-        &self,
-        client: &mut BlockingClient,
-        coordinator: i32,
-        selected: &Committed,
-    ) -> Result<ErrorCodes, Error> {
-        let names = BTreeSet::from_iter(selected.keys().map(|name| &*name.topic));
-        let topics = names.into_iter().map(|name| {
-            DeleteShareGroupOffsetsRequestTopic::default().with_topic_name(topic_name(name))
-        });
-        let request = DeleteShareGroupOffsetsRequest::default()
-            .with_group_id(self.group_id())
-            .with_topics(topics.collect());
-
-        let response = block_on(client.custom_request(Some(coordinator), 0, &request))?;
-        self.check(response.error_code, response.error_message.as_deref())?;
-
-        let mut codes = ErrorCodes::new();
-        for topic in &response.responses {
-            let partitions = selected.keys();
-            for name in partitions.filter(|name| *name.topic == *topic.topic_name.0) {
-                codes.insert(name.clone(), topic.error_code);
-            }
-        }
-        Ok(codes)
-    }
-
     /// Confirms the deletions that succeeded, and then fails with the first that did not.
-    fn report(&self, codes: &ErrorCodes) -> anyhow::Result<()> {
+    fn report(&self, codes: &DeletedOffsets) -> anyhow::Result<()> {
         let group = &self.group;
         let deleted = codes.values().filter(|code| **code == 0).count();
         if deleted > 0 {

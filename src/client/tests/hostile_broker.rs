@@ -4,12 +4,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tailwater_client::{
     Address, Client, Codec, Compression, Config, Consumer, Error, Frame, Producer, ProducerConfig,
-    Record, Runtime, Stream, block_on,
+    Record, Runtime, Stream, TopicPartition, block_on,
 };
 use tailwater_record::{BatchBuilder, NewRecord};
 
@@ -19,12 +19,17 @@ const FIND_COORDINATOR: i16 = 10;
 const DESCRIBE_GROUPS: i16 = 15;
 const API_VERSIONS: i16 = 18;
 const DELETE_ACLS: i16 = 31;
+const OFFSET_DELETE: i16 = 47;
+
+const NOT_COORDINATOR: i16 = 16;
 
 /// A fake broker with one fixed response body for each API. The same type also serves as a
 /// connection to that broker.
 #[derive(Debug, Clone, Default)]
 struct ScriptedBroker {
     bodies: BTreeMap<i16, Vec<u8>>,
+    /// Bodies that are sent once, before the fixed body of their API.
+    first_bodies: Arc<Mutex<BTreeMap<i16, Vec<u8>>>>,
     unread: bytes::Bytes,
 }
 
@@ -44,7 +49,10 @@ impl Runtime for ScriptedBroker {
 
 impl Stream for ScriptedBroker {
     async fn send(&mut self, request: &[u8], _: Duration) -> io::Result<()> {
-        let body = &self.bodies[&i16::from_be_bytes([request[4], request[5]])];
+        let api = i16::from_be_bytes([request[4], request[5]]);
+        let first_body = self.first_bodies.lock().unwrap().remove(&api);
+        let body = first_body.as_ref().unwrap_or(&self.bodies[&api]);
+
         let header = Frame::bare().count(body.len() + 4).raw(&request[8..12]);
         self.unread = header.raw(body).end().into();
         Ok(())
@@ -66,14 +74,15 @@ fn metadata(partitions: usize) -> Frame {
     })
 }
 
-/// Connects to a broker that responds with `body` to `api`.
-fn connect(api: i16, body: Frame) -> Result<Client<ScriptedBroker>, Error> {
+/// Returns a broker that responds with `body` to `api`.
+fn broker_with(api: i16, body: Frame) -> ScriptedBroker {
     let versions = [
         (FETCH, 4),
         (METADATA, 1),
         (FIND_COORDINATOR, 0),
         (DESCRIBE_GROUPS, 0),
         (DELETE_ACLS, 1),
+        (OFFSET_DELETE, 0),
     ];
     let advertised = Frame::bare().i16(0).count(versions.len());
     let advertised = versions.iter().fold(advertised, |frame, (api, version)| {
@@ -85,9 +94,14 @@ fn connect(api: i16, body: Frame) -> Result<Client<ScriptedBroker>, Error> {
     broker.bodies.insert(METADATA, metadata(1).end());
     broker.bodies.insert(FIND_COORDINATOR, coordinator.end());
     broker.bodies.insert(api, body.end());
+    broker
+}
+
+/// Connects to a broker that responds with `body` to `api`. The client does not retry.
+fn connect(api: i16, body: Frame) -> Result<Client<ScriptedBroker>, Error> {
     let mut config = Config::new(vec!["host".parse().unwrap()]);
     config.timeout = Duration::ZERO;
-    block_on(Client::connect(broker, config))
+    block_on(Client::connect(broker_with(api, body), config))
 }
 
 #[test]
@@ -173,4 +187,18 @@ fn error_of_one_matching_acl_fails_the_removal() {
     let mut client = connect(DELETE_ACLS, body).unwrap();
     let error = block_on(client.remove_acls(&[])).unwrap_err();
     assert_eq!(error.code(), Some(UNKNOWN_SERVER_ERROR), "{error}");
+}
+
+#[test]
+fn deleting_offsets_follows_a_coordinator_that_has_moved() {
+    let moved = Frame::bare().i16(NOT_COORDINATOR).i32(0).count(0).end();
+    let topic = Frame::bare().i16(0).i32(0).count(1).text("t");
+    let broker = broker_with(OFFSET_DELETE, topic.count(1).i32(0).i16(0));
+    *broker.first_bodies.lock().unwrap() = BTreeMap::from([(OFFSET_DELETE, moved)]);
+    let config = Config::new(vec!["host".parse().unwrap()]);
+    let mut client = block_on(Client::connect(broker, config)).unwrap();
+
+    let partitions = [TopicPartition::new(Arc::from("t"), 0)];
+    let codes = block_on(client.delete_offsets("g", &partitions)).unwrap();
+    assert_eq!(codes, BTreeMap::from([(partitions[0].clone(), 0)]));
 }
