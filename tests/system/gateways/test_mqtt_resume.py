@@ -163,6 +163,11 @@ def test_later_subscriptions_and_partitions_are_indexed(broker):
     client = leave(gateway, "first")
     produce_among_others(broker, 5000)
     client = gateway.resume(client)
+
+    # The index does not cover the earlier records for a new filter, so the session must pass them first.
+    for partition in range(PARTITIONS):
+        broker.produce("messages", [("first", b"passed")], partition=partition)
+        assert client.message().payload == b"passed"
     client.subscribe("second/+", qos=2)
     client.disconnect()
 
