@@ -4,7 +4,7 @@
 //! The controller checks them when a change is requested, never during replay, so a data directory
 //! that exceeds a limit still starts. A change that adds nothing is always allowed. Sizes count the
 //! bytes that a client chooses; the fixed overhead of an entry is bounded by the entry count.
-//! (docs/security.md)
+//! (docs/user-limits.md)
 //!
 //! The limits that ordinary users share are [budgets](crate::Budget). ACLs and credentials need
 //! none, because only administrators can create them.

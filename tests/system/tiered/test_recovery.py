@@ -65,7 +65,7 @@ def kill_in_turn(deployment, events, megabytes):
 
 
 def rotate_key(deployment, events, old, megabytes):
-    """Follows the rolling rotation of docs/security.md, with kills instead of restarts."""
+    """Follows the rolling rotation of docs/encryption.md, with kills instead of restarts."""
     new = deployment.generate_key("new.key")
     for current, previous in ((old, new), (new, old)):
         deployment.key_flags = ["--encryption-key", current, "--encryption-previous-key", previous]

@@ -68,7 +68,7 @@ impl<'a> StoredKeys<'a> {
             (Some(_), None) => {
                 let what = "the data directory is not encrypted, and cannot be encrypted in \
                             place; remove --encryption-key, or use an empty directory (see \
-                            docs/security.md)";
+                            docs/encryption.md)";
                 return Err(StorageError::master_key(data_dir, what));
             }
         };
