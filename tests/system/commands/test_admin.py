@@ -167,7 +167,12 @@ def test_broker_configs(cli):
     shows("default")
     cli.run("configs", "set", f"{key}=many", status=1, says="INVALID")
     cli.run("configs", "set", "node.id=5", *broker, status=1, says="dynamically")
-    cli.run("configs", "set", "retention.ms=1000", status=1, says="dynamically.*\n.*needs --topic")
+    # Kafka stores a topic's key like any other key that it does not know.
+    if cli.name == "Kafka":
+        cli.run("configs", "set", "retention.ms=1000", says="`retention.ms` is not a broker configuration")
+        cli.run("configs", "unset", "retention.ms")
+    else:
+        cli.run("configs", "set", "retention.ms=1000", status=1, says="dynamically.*\n.*needs --topic")
     cli.run("configs", "describe", "--broker", 99, status=1, says="no running broker 99")
     cli.run("configs", "describe", "no.such.key", status=1, says="no configuration `no.such.key`")
 
