@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::thread::ScopedJoinHandle;
+use std::time::Duration;
 
 use anyhow::Context;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -92,9 +93,27 @@ pub(crate) fn thread_runnable_ns() -> u64 {
 
 /// Returns the time that `cpus` have spent in any process, or that the hypervisor took from them,
 /// in nanoseconds. It has a resolution of 10 ms, and is 0 if it is unknown.
+///
+/// The value is sampled. To leave out a process, subtract its [`sampled_cpu_ns`].
 pub fn busy_ns(cpus: &[usize]) -> u64 {
     let text = fs::read_to_string("/proc/stat").unwrap_or_default();
     busy_ticks(&text, cpus) * TICK_NS
+}
+
+/// Returns the CPU time that a process has contributed to [`busy_ns`], in nanoseconds, or 0 if the
+/// process does not exist.
+///
+/// Most kernels charge each timer tick in full to the thread that it interrupts. For a periodic
+/// load, that can be far from the exact [`cpu_ns`]. A process that runs for 0.3 ms in every
+/// millisecond keeps its phase against a tick of 4 ms, so it is charged either every tick or none.
+pub fn sampled_cpu_ns(pid: u32) -> u64 {
+    // The kernel's ID of a process's CPU clock has the inverted process ID above three bits for the
+    // kind of clock. `CPUCLOCK_PROF` is the sum of the ticks, which /proc/PID/stat would rescale.
+    const CPUCLOCK_PROF: i32 = 0;
+    let clock = nix::time::ClockId::from_raw((!pid.cast_signed() << 3) | CPUCLOCK_PROF);
+
+    let sampled = clock.now().map_or(Duration::ZERO, Duration::from);
+    u64::try_from(sampled.as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// Sums the user, nice, system and steal time of `cpus` in the text of /proc/stat.
@@ -136,6 +155,7 @@ mod tests {
     fn cpu_time_includes_exited_threads() {
         let me = std::process::id();
         let before = cpu_ns(me);
+        let sampled_before = sampled_cpu_ns(me);
         let work = || {
             let began = crate::clock::now_ns();
             let mut ran = 0_u64;
@@ -148,5 +168,6 @@ mod tests {
         };
         std::thread::spawn(work).join().unwrap();
         assert!(cpu_ns(me) - before >= SECOND_NS / 20);
+        assert!(sampled_cpu_ns(me) > sampled_before);
     }
 }

@@ -58,7 +58,8 @@ def test_identical_settings_do_not_differ(tool, work, own_broker):
     (data / "root").write_text("precious")
     before = data.stat().st_mtime_ns
 
-    words = ["--sweep", "poll=park", "--sweep", "wal-max-in-flight=2", "--budget", "40s", "--format", "json"]
+    # The budget fits ten rounds. With the minimum of six, chance alone decides one comparison in thirty.
+    words = ["--sweep", "poll=park", "--sweep", "wal-max-in-flight=2", "--budget", "100s", "--format", "json"]
     report, verdicts = results(tune(tool, work, *LIGHT, "--goal", "cpu", *words))
     assert verdicts == {"poll=park": "within noise", "wal-max-in-flight=2": "within noise"}, report
     assert not {"poll", "wal-max-in-flight"} & set(report["settings"]), report

@@ -74,9 +74,12 @@ pub(super) struct HostLab {
 /// The CPU time that has been used up to some moment, in nanoseconds.
 struct CpuSample {
     taken: Instant,
+    /// The broker's exact CPU time.
     broker_ns: u64,
-    own_ns: u64,
+    /// The CPU time of all processes, as the kernel has sampled it.
     all_ns: u64,
+    /// The part of `all_ns` that the kernel has charged to the broker and to this process.
+    own_ns: u64,
 }
 
 impl CpuSample {
@@ -84,8 +87,8 @@ impl CpuSample {
         Self {
             taken: Instant::now(),
             broker_ns: host::cpu_ns(broker.pid()),
-            own_ns: host::cpu_ns(std::process::id()),
             all_ns: host::busy_ns(&usable_cpus()),
+            own_ns: host::sampled_cpu_ns(broker.pid()) + host::sampled_cpu_ns(std::process::id()),
         }
     }
 }
@@ -230,7 +233,7 @@ impl HostLab {
         let broker_ns = after.broker_ns.saturating_sub(before.broker_ns) as f64;
         let own_ns = after.own_ns.saturating_sub(before.own_ns) as f64;
         let all_ns = after.all_ns.saturating_sub(before.all_ns) as f64;
-        let foreign_cpus = (all_ns - broker_ns - own_ns) / elapsed_ns;
+        let foreign_cpus = (all_ns - own_ns) / elapsed_ns;
         let foreign_cpus_max = FOREIGN_CPUS_MAX.max(FOREIGN_SHARE_MAX * usable_cpus().len() as f64);
 
         let latencies = if self.workload.consumers > 0 {
