@@ -20,12 +20,12 @@ use crate::{PollMode, busy_time};
 /// other connections' acknowledgements.
 const STALL_THRESHOLD: Duration = Duration::from_millis(10);
 
-/// The maximum number of stalls logged per second. At that rate, stalls already take a fifth of the
-/// shard's time. Further stalls are counted and reported in the next log line.
-const LOGS_PER_SECOND_MAX: u32 = 20;
+/// The maximum number of stalls logged per minute. On a host with busy CPUs, stalls never stop, and
+/// would displace everything else from the log. The next log line has the number of the others.
+const LOGS_PER_MINUTE_MAX: u32 = 10;
 
-/// The length of the window in which [`LOGS_PER_SECOND_MAX`] applies.
-const LOG_WINDOW_NANOS: u64 = 1_000_000_000;
+/// The length of the window in which [`LOGS_PER_MINUTE_MAX`] applies.
+const LOG_WINDOW_NANOS: u64 = 60_000_000_000;
 
 /// The awake time between two samples of the thread's CPU time. A poll at least this long also
 /// triggers a sample, to detect preemption.
@@ -52,7 +52,7 @@ pub(crate) struct StallDetector {
     /// When the last task poll ended, which is taken as the start of the next.
     last_poll_end_nanos: Cell<u64>,
     sample: Cell<CpuSample>,
-    /// The start of the current one-second log rate limit window.
+    /// The start of the current log rate limit window.
     window_start_nanos: Cell<Option<u64>>,
     /// Stalls logged in the current window.
     logged: Cell<u32>,
@@ -171,7 +171,7 @@ impl StallDetector {
             self.window_start_nanos.set(Some(now));
             self.logged.set(0);
         }
-        if self.logged.get() == LOGS_PER_SECOND_MAX {
+        if self.logged.get() == LOGS_PER_MINUTE_MAX {
             self.suppressed.set(self.suppressed.get() + 1);
             return;
         }
