@@ -405,6 +405,23 @@ def test_multiple_listeners(report, secure, work, started):
         )
 
 
+@pytest.mark.parametrize(
+    ("flags", "is_reported"),
+    [
+        (["--listen", "SASL_PLAINTEXT://127.0.0.1:9092"], True),
+        (["--listen", "SASL_PLAINTEXT://127.0.0.1:9092", "--admin-authenticate-loopback"], False),
+        (["--listen", "127.0.0.1:9092"], False),
+        (["--secure"], False),
+    ],
+    ids=["sasl", "authenticated", "plaintext", "secure"],
+)
+def test_doctor_reports_admin_api_that_is_more_open_than_the_listeners(work, flags, is_reported):
+    words = ["doctor", "--data-dir", work / "data", "--admin", "127.0.0.1:9644", *flags]
+    out, err = Cli("Tailwater", "127.0.0.1:1", str(work)).start(*words).communicate(timeout=60)
+    assert b"listeners" in out, err
+    assert (b"local clients need no credentials" in out) == is_reported, out
+
+
 def test_tools(report, broker, address, secure, work):
     """Runs Kafka's admin tools as an administrator would."""
 

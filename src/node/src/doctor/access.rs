@@ -1,8 +1,8 @@
 //! The security checks of `tailwater doctor`.
 //!
-//! [`run_checks`] looks for listeners that accept unauthenticated remote clients, and for private
-//! keys that other users can read. [`passwords`] connects to a running broker and looks for low
-//! SCRAM iteration counts.
+//! [`run_checks`] looks for listeners that accept unauthenticated remote clients, for an admin API
+//! that is more open than the listeners, and for private keys that other users can read.
+//! [`passwords`] connects to a running broker and looks for low SCRAM iteration counts.
 
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt as _;
@@ -12,14 +12,20 @@ use anyhow::anyhow;
 use tailwater_client::{ScramCredentialInfo, block_on};
 use tailwater_security::ITERATIONS_DEFAULT;
 use tailwater_server::ServerConfig;
+use tailwater_settings::Settings;
 use tailwater_settings::client::Target;
 use tailwater_terminal::{one_line, shell_word};
 
 use super::CheckInputs;
 use super::finding::Finding;
+use crate::boot;
 
 const LISTENERS: &str = "listeners";
+const ADMIN_API: &str = "admin API";
 const KEYS: &str = "private keys";
+
+/// The setting that makes the admin API's local clients authenticate.
+pub(super) const AUTHENTICATE_LOOPBACK: &str = "admin-authenticate-loopback";
 
 /// The bits of a file's mode that grant access to users other than its owner.
 pub(super) const GROUP_AND_OTHER_PERMISSIONS: u32 = 0o077;
@@ -48,6 +54,14 @@ pub(super) fn listener_access(config: &ServerConfig) -> Vec<ListenerAccess> {
         }
     };
     config.listeners.iter().map(endpoint).collect()
+}
+
+/// Returns whether the admin API is enabled, and serves local clients without credentials.
+pub(super) fn is_admin_api_open_locally(settings: &Settings) -> bool {
+    let is_enabled = matches!(boot::admin_address(settings), Ok(Some(_)));
+    let requires_certificate = settings.value("admin-client-ca").is_some();
+    let trusts_loopback = matches!(settings.switch(AUTHENTICATE_LOOPBACK), Ok(false));
+    is_enabled && trusts_loopback && !requires_certificate
 }
 
 /// Returns the configured private key files.
@@ -90,6 +104,19 @@ pub(super) fn run_checks(inputs: &CheckInputs) -> Vec<Finding> {
             "anyone who can reach this address can read, write and delete all data",
         ),
     });
+
+    // If a listener needs no credentials, local users can read more there than in the admin API.
+    let mut listeners = inputs.listeners.iter();
+    let do_all_authenticate = listeners.all(|listener| listener.requires_authentication);
+    if do_all_authenticate && inputs.is_admin_api_open_locally {
+        findings.push(Finding::advice(
+            ADMIN_API,
+            "local clients need no credentials, although the listeners require them",
+            format!("tailwater serve --{AUTHENTICATE_LOOPBACK} (docs/securing-services.md)"),
+            "every user of this host can read the recent log, and the names of topics, groups and \
+             clients",
+        ));
+    }
 
     for key in &inputs.keys {
         let shown = key.display();

@@ -37,6 +37,7 @@ use tailwater_terminal::{counted, notice};
 
 use crate::report_format::{print_line, print_output};
 use crate::{boot, cpu_claims};
+use access::AUTHENTICATE_LOOPBACK;
 pub(crate) use contention::warn_at_startup;
 pub(crate) use disk::{device_dir, is_in_memory};
 use finding::{CheckStatus, Finding};
@@ -74,6 +75,8 @@ pub(crate) struct CheckInputs {
     connections_max: Option<usize>,
     /// The client listeners.
     listeners: Vec<access::ListenerAccess>,
+    /// Whether the admin API is enabled, and serves local clients without credentials.
+    is_admin_api_open_locally: bool,
     /// The private key files.
     keys: Vec<PathBuf>,
 }
@@ -131,10 +134,12 @@ pub(crate) fn doctor(
 
     let mut inputs = CheckInputs::of(&config, &settings);
     if secure {
-        // Assume what `--secure` would set up, without generating its files.
+        // Assume what `--secure` would set up, without generating its files. It leaves a key of the
+        // admin API alone if the user has set that key.
         for listener in &mut inputs.listeners {
             listener.requires_authentication = true;
         }
+        inputs.is_admin_api_open_locally &= settings.is_set(AUTHENTICATE_LOOPBACK);
         let secure_dir = crate::secure::directory(&settings)?;
         inputs.keys.extend(crate::secure::key_files(&secure_dir));
     }
@@ -188,6 +193,7 @@ impl CheckInputs {
             memory_bytes: config.memory_bytes,
             connections_max: connections_max.and_then(|(value, _)| value.trim().parse().ok()),
             listeners: access::listener_access(config),
+            is_admin_api_open_locally: access::is_admin_api_open_locally(settings),
             keys: access::keys(config),
         }
     }

@@ -139,6 +139,7 @@ impl FakeHost {
                 memory_bytes: 4 << 30,
                 connections_max: None,
                 listeners: Vec::new(),
+                is_admin_api_open_locally: false,
                 keys: Vec::new(),
             },
             probes: Probes {
