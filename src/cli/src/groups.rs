@@ -21,7 +21,7 @@ use tailwater_terminal::table::{Column, Row};
 use crate::dry_run::Execute;
 use crate::group_offsets::{DeleteOffsets, Reset};
 use crate::output::ClusterArgs;
-use crate::{completions, owners, share_groups};
+use crate::{completions, owners, share_groups, transactions};
 
 /// The `groups` subcommands.
 #[derive(Debug, Subcommand)]
@@ -280,9 +280,35 @@ fn member_rows(group: &Group) -> Vec<Row> {
     rows.collect()
 }
 
-/// Returns one row for each partition that is assigned or has a committed offset. A group without
-/// such partitions gets one row that has only its state.
-fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<Vec<Row>> {
+/// Tells the user if an open transaction hides records that a group has yet to consume.
+fn report_open_transactions(
+    client: &mut BlockingClient,
+    lag: &BTreeMap<TopicPartition, Lag>,
+) -> anyhow::Result<()> {
+    // Look up the last stable offsets after the high watermarks, so that records that have been
+    // written in between do not count as hidden.
+    let mut stable_offsets = offsets(client, &lagging(lag), OffsetQuery::Latest)?;
+    stable_offsets.retain(|partition, stable| {
+        let unconsumed = lag[partition].committed..lag[partition].end;
+        unconsumed.contains(stable)
+    });
+    transactions::report_hidden_records(&stable_offsets);
+    Ok(())
+}
+
+/// A group's position in its partitions.
+struct GroupPartitions {
+    /// One row for each partition that is assigned or has a committed offset. A group without such
+    /// partitions has one row with only its state.
+    rows: Vec<Row>,
+    /// The lag of each partition that has a committed offset.
+    lags: BTreeMap<TopicPartition, Lag>,
+}
+
+fn describe_partitions(
+    client: &mut BlockingClient,
+    group: &Group,
+) -> anyhow::Result<GroupPartitions> {
     let committed = block_on(client.committed(&group.group))?;
 
     let mut share_lag = BTreeMap::new();
@@ -309,6 +335,7 @@ fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<
 
     let starts = offsets(client, &committed, OffsetQuery::Earliest)?;
     let mut rows = Vec::new();
+    let mut lags = BTreeMap::new();
     for (partition, end) in offsets(client, &partitions, OffsetQuery::HighWatermark)? {
         let committed = committed.get(&partition).copied();
         let owner = owners.get(&partition);
@@ -334,6 +361,7 @@ fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<
             json!(owner.map(|member| &member.client_id)),
             json!(owner.map(|member| member.host.trim_start_matches('/'))),
         ]);
+        lags.extend(lag.map(|lag| (partition, lag)));
     }
 
     if rows.is_empty() {
@@ -341,7 +369,7 @@ fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<
         row.resize(DESCRIBED.len(), json!(null));
         rows.push(row);
     }
-    Ok(rows)
+    Ok(GroupPartitions { rows, lags })
 }
 
 impl Describe {
@@ -376,7 +404,11 @@ impl Describe {
         }
 
         if self.offsets || !self.members {
-            return partition_rows(client, &group);
+            let partitions = describe_partitions(client, &group)?;
+            if !self.all_groups {
+                report_open_transactions(client, &partitions.lags)?;
+            }
+            return Ok(partitions.rows);
         }
 
         if group.members.is_empty() {

@@ -18,6 +18,7 @@ use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::{Usage, counted, notice};
 
 use crate::offsets::{OffsetSpec, Range};
+use crate::transactions;
 
 /// Maximum wait of one fetch.
 pub(crate) const WAIT: Duration = Duration::from_millis(500);
@@ -357,18 +358,9 @@ impl RangeReader {
     /// Tells the user if reading stops before records that an open transaction hides.
     pub(crate) fn report_open_transactions(&self) {
         let blocked = self.blocked.iter();
-        let mut blocked = blocked.filter(|name| self.stops[*name] == self.bounds[*name].end);
-        if let Some(name) = blocked.next() {
-            let others = match blocked.count() {
-                0 => String::new(),
-                count => format!(", and records of {}", counted(count, "other partition")),
-            };
-            notice!(
-                "open transactions hide the records of {name} from offset {}{others}; see \
-                 `tailwater transactions list`",
-                self.stops[name]
-            );
-        }
+        let blocked = blocked.filter(|name| self.stops[*name] == self.bounds[*name].end);
+        let stable_offsets = blocked.map(|name| (name.clone(), self.stops[name]));
+        transactions::report_hidden_records(&stable_offsets.collect());
     }
 
     /// Returns the number of offsets that are still to be read.

@@ -26,6 +26,23 @@ use crate::dry_run::Execute;
 use crate::output::ClusterArgs;
 use crate::{completions, times};
 
+/// Tells the user that open transactions hide records from `read_committed` consumers, unless
+/// `stable_offsets` is empty. It has the last stable offset of each affected partition.
+pub(crate) fn report_hidden_records(stable_offsets: &BTreeMap<TopicPartition, i64>) {
+    let Some((partition, offset)) = stable_offsets.first_key_value() else {
+        return;
+    };
+
+    let others = match stable_offsets.len() - 1 {
+        0 => String::new(),
+        count => format!(", and records of {}", counted(count, "other partition")),
+    };
+    notice!(
+        "open transactions hide the records of {partition} from offset {offset}{others}; see \
+         `tailwater transactions list`"
+    );
+}
+
 /// The `transactions` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Transactions {

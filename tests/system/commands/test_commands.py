@@ -296,7 +296,8 @@ for end, value in ((p.commit_transaction, "kept"), (p.abort_transaction, "given 
     cli.run("produce", "tx", "after")
     [lag] = cli.rows("groups", "lag", "behind")
     assert lag["lag"] == 2 and lag["lag_seconds"] is not None, f"records behind an open transaction count: {lag}"
-    assert [row["lag"] for row in cli.rows("groups", "describe", "behind")] == [2]
+    hidden = f"open transactions hide the records of tx-0 from offset {lag['committed_offset']};"
+    assert [row["lag"] for row in cli.rows("groups", "describe", "behind", says=hidden)] == [2]
     cli.run("check", "lag", "behind", "--crit", 1, status=2)
     assert [row["log_end_offset"] for row in cli.rows("topics", "describe", "tx")] == [lag["committed_offset"] + 2]
     cli.run("groups", "reset", "behind", "--topic", "tx", "--to", "end", "-y")
