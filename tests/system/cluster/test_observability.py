@@ -122,7 +122,7 @@ def test_log_levels_and_discovery_need_permissions(deploy):
         for words, status in (
             (["log-level", "debug", *reader], 1),
             (["log-level", *nobody], 1),
-            (["top", "--once", *nobody], 3),
+            (["top", "--once", *nobody], 1),
             (["check", "cluster", *nobody], 3),
         ):
             broker.cli.run(*words, status=status, says="CLUSTER_AUTHORIZATION_FAILED")
