@@ -468,8 +468,9 @@ def test_patterns_follow_tables_that_are_created_and_dropped(database):
     assert summary(database, "renamed") == "c2"
     database.wait(lambda status: not status["source"]["diverged_tables"])
 
+    # If the job finds the table in the catalog before it reads the insert in the log, the reload has the insert too.
     database.sql("CREATE TABLE late (id int PRIMARY KEY) SELECT 3 id")
-    assert summary(database, "late") == "r1 ( r3 )"
+    assert summary(database, "late") in ("r1 ( r3 )", "r1 ( c3 r3 )")
     topics = [topic for topic in database.service.broker.admin.list_topics().topics if topic.startswith(database.name)]
     assert sorted(topics) == [database.topic(table) for table in ("late", "renamed", "t")]
 
