@@ -93,6 +93,8 @@ mod share_consumer;
 mod share_decoder;
 mod share_groups;
 mod shared_client;
+#[doc(hidden)]
+pub mod stored_format;
 mod thread;
 mod tls;
 #[cfg(test)]

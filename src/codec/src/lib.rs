@@ -8,6 +8,7 @@
 //! [`consumer_protocol`] has the only messages that this crate defines, because the group
 //! coordinator and the client both need them and neither depends on the other.
 //! [`TopicPartition`] is here for the same reason: the client and the replica planner share it.
+//! [`StoredFormat`] checks the version of anything that is stored, in whichever encoding.
 //!
 //! Readers treat their input as untrusted. They never panic, they return slices of the input
 //! instead of copies, and they check every length and count against the remaining input before the
@@ -42,7 +43,9 @@ pub mod disk;
 mod error;
 pub mod kafka;
 pub mod messages;
+mod stored_format;
 mod topic_partition;
 
 pub use error::{DecodeError, MalformedReason};
+pub use stored_format::{NewerFormat, StoredFormat};
 pub use topic_partition::TopicPartition;
