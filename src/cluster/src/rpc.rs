@@ -33,8 +33,6 @@ use crate::{PeerConnection, PeerError, StorageSettings};
 /// The format version of every payload. A node identifies each peer before it sends anything else,
 /// so this check also keeps incompatible nodes from replicating.
 const FORMAT_VERSION: u8 = 6;
-/// The versions that the development builds before 0.1.0 sent.
-const PRERELEASE_VERSIONS: [u8; 5] = [1, 2, 3, 4, 5];
 /// The bytes before the header: the format version, and the header's length as a little-endian
 /// `u32`.
 const PREFIX_BYTES: usize = 5;
@@ -181,13 +179,6 @@ pub enum MessageError {
     /// The payload ends before the header's size.
     #[error("truncated message")]
     Truncated,
-    /// The message has the format of builds from before the first release.
-    #[error(
-        "the peer runs a development build from before Tailwater 0.1.0 (message format {0}), \
-         which cannot be in a cluster with this version; form a new cluster, and copy the topics \
-         with `tailwater links`"
-    )]
-    Prerelease(u8),
     /// The message has this unknown format version.
     #[error("unsupported message format {0}; use a newer version of Tailwater")]
     UnsupportedFormat(u8),
@@ -211,9 +202,6 @@ pub(crate) async fn decode<T: DeserializeOwned + Send + 'static>(
 ) -> Result<Message<T>, MessageError> {
     let truncated = |_| MessageError::Truncated;
     let version = payload.try_get_u8().map_err(truncated)?;
-    if PRERELEASE_VERSIONS.contains(&version) {
-        return Err(MessageError::Prerelease(version));
-    }
     if version != FORMAT_VERSION {
         return Err(MessageError::UnsupportedFormat(version));
     }
@@ -393,27 +381,6 @@ mod tests {
             parse(&newer).unwrap_err().to_string(),
             "unsupported message format 7; use a newer version of Tailwater"
         );
-    }
-
-    #[test]
-    fn request_and_response_of_a_prerelease_build_are_rejected() {
-        let request = b"\x01\x1b\0\0\0\xa2\x6acluster_id\xf6\x64body\x68Identify";
-        let error = parse(request).unwrap_err();
-        assert!(
-            error.to_string().contains("before Tailwater 0.1.0"),
-            "{error}"
-        );
-
-        let later_build = [&[2], &request[1..]].concat();
-        assert_eq!(
-            parse(&later_build).unwrap_err(),
-            MessageError::Prerelease(2)
-        );
-
-        // This is how such a build responds to every request of this one.
-        let response = b"\x01\x28\0\0\0\xa1\x68Rejected\x78\x1cunsupported message format 2";
-        let decoded = decode::<PeerResponse>(Bytes::from_static(response)).now_or_never();
-        assert_eq!(decoded.unwrap().unwrap_err(), error);
     }
 
     #[test]

@@ -8,15 +8,13 @@
 //! uses that backup to serve another cluster's topics, and never writes to the bucket.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use rustix::thread::{sched_getaffinity, sched_setaffinity};
 use tailwater_broker::{BackupError, MetadataBackup, choose_cluster};
 use tailwater_encryption::MasterKeys;
 use tailwater_server::ServerConfig;
 use tailwater_shards::object_store::{DirectoryStore, ObjectStore};
-use tailwater_shards::timeout;
-use tailwater_tiered::{Bucket, RemoteConfig, RemoteError};
+use tailwater_tiered::{Bucket, RemoteConfig};
 
 use crate::offline::{OfflineError, run_on_shard};
 
@@ -51,8 +49,6 @@ pub(crate) enum BucketCheckError {
     Unreadable(BackupError),
     #[error("cannot serve --read-only: {0}")]
     ReadOnly(Box<Self>),
-    #[error("cannot use {url}: {error}")]
-    Prerelease { url: String, error: RemoteError },
 }
 
 /// The error for a text that is not a cluster ID.
@@ -141,52 +137,23 @@ pub(crate) fn check_readable(
     run_on_shard(check)?.map_err(BucketCheckError::Unreadable)
 }
 
-/// Checks the bucket before a broker's first startup.
+/// Checks the bucket before a read-only broker's first startup.
 ///
-/// A read-only broker must be able to read the bucket with its master encryption key. Without this
-/// check, the new data directory would record a wrong or missing key, and would later reject the
-/// right key.
+/// That broker must be able to read the bucket with its master encryption key. Without this check,
+/// the new data directory would record a wrong or missing key, and would later reject the right
+/// key.
 pub(crate) fn check_before_first_startup(config: &ServerConfig) -> Result<(), BucketCheckError> {
     let Some(remote) = &config.remote else {
         return Ok(());
     };
 
-    // Skip the check on later startups. The first startup creates the file `root` in the data
-    // directory.
-    if config.data_dir.join("root").exists() {
+    // The first startup creates the file `root` in the data directory.
+    if !remote.is_read_only || config.data_dir.join("root").exists() {
         return Ok(());
     }
 
-    if remote.is_read_only {
-        return check_readable(remote, config.encryption.as_ref())
-            .map_err(|reason| BucketCheckError::ReadOnly(Box::new(reason)));
-    }
-    check_not_prerelease(remote)
-}
-
-/// Rejects a bucket that a development build before 0.1.0 has used.
-///
-/// The check passes if the bucket times out or fails, because a broker must be able to start while
-/// its bucket is unavailable. That is safe: the new cluster reads and writes only objects under its
-/// own cluster ID.
-fn check_not_prerelease(remote: &RemoteConfig) -> Result<(), BucketCheckError> {
-    const WAIT_MAX: Duration = Duration::from_secs(2);
-
-    let config = remote.clone();
-    let check = async move || {
-        timeout(WAIT_MAX, Bucket::check_no_prerelease_cluster(&config))
-            .await
-            .ok()
-    };
-    match run_on_shard(check)? {
-        Some(Err(error @ RemoteError::PrereleaseFormat { .. })) => {
-            Err(BucketCheckError::Prerelease {
-                url: remote.url.clone(),
-                error,
-            })
-        }
-        _ => Ok(()),
-    }
+    check_readable(remote, config.encryption.as_ref())
+        .map_err(|reason| BucketCheckError::ReadOnly(Box::new(reason)))
 }
 
 /// Parses a cluster ID, either in Kafka's base64 form or as the UUID that names the cluster's

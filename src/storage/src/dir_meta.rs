@@ -339,7 +339,7 @@ pub(crate) async fn store_wal_dir_id(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::golden::{assert_golden, golden};
+    use crate::golden::assert_golden;
 
     #[test]
     fn root_file_format_is_stable() {
@@ -362,17 +362,5 @@ mod tests {
         };
         let header = meta.to_header(Path::new("/data"));
         assert_golden("root", &header.encode_root(meta.feature_level));
-    }
-
-    #[test]
-    fn root_file_of_a_prerelease_build_is_unsupported_and_not_corrupt() {
-        let block = golden("prerelease-root");
-        let error =
-            FileHeader::require(FileKind::DataDirMeta, Path::new("root"), &block).unwrap_err();
-        assert!(matches!(error, StorageError::Foreign { .. }), "{error}");
-        assert!(
-            error.to_string().contains("before Tailwater 0.1.0"),
-            "{error}"
-        );
     }
 }

@@ -17,6 +17,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use tailwater_codec::disk::{Reader, Writer};
+use tailwater_codec::{NewerFormat, StoredFormat};
 use tailwater_record::crc32c;
 use tailwater_shards::{BLOCK_BYTES, DmaBuf};
 use uuid::Uuid;
@@ -26,9 +27,8 @@ use crate::ids::Generation;
 use crate::read_retry::ReadRetry;
 
 const VERSION: u16 = 1;
-/// The highest version of the root file that development builds before 0.1.0 wrote or accepted.
-/// Feature level 1 is stored as the next version, so each side rejects the other's directories.
-const PRERELEASE_ROOT_VERSION_MAX: u16 = 9;
+/// The root file's format version minus its feature level, which starts at 1.
+const ROOT_VERSION_BASE: u16 = 9;
 /// The highest feature level whose files this build can decode, which is the level for tests.
 /// Startup also checks
 /// [`StorageConfig::feature_level_max`](crate::StorageConfig::feature_level_max).
@@ -67,29 +67,23 @@ impl FileKind {
     fn check_version(self, version: u16) -> Result<(), VersionError> {
         let mut version_max = VERSION;
         if self == FileKind::DataDirMeta {
-            if version <= PRERELEASE_ROOT_VERSION_MAX {
-                return Err(VersionError::Prerelease { version });
+            if version <= ROOT_VERSION_BASE {
+                return Err(VersionError::Unknown(version));
             }
-            version_max = PRERELEASE_ROOT_VERSION_MAX + FEATURE_LEVEL_MAX;
+            version_max = ROOT_VERSION_BASE + FEATURE_LEVEL_MAX;
         }
-        if version > version_max {
-            return Err(VersionError::TooNew { version });
-        }
-        Ok(())
+        let format = StoredFormat::new("the file", version_max.into());
+        format.check(version.into()).map_err(VersionError::Newer)
     }
 }
 
 /// The reason why this build cannot read a file's format version.
 #[derive(Debug, thiserror::Error)]
 enum VersionError {
-    #[error(
-        "the data directory was written by a development build from before Tailwater 0.1.0 (file \
-         format {version}), which this version cannot read. Use an empty directory. To keep the \
-         topics, serve them with that build and copy them with `tailwater links`"
-    )]
-    Prerelease { version: u16 },
-    #[error("unsupported file format {version}; use a newer version of Tailwater")]
-    TooNew { version: u16 },
+    #[error("the file has format version {0}, which no release has written; use another directory")]
+    Unknown(u16),
+    #[error(transparent)]
+    Newer(NewerFormat),
 }
 
 /// The decoded first block of a file.
@@ -121,7 +115,7 @@ impl FileHeader {
     /// Encodes the header of a root file that requires `feature_level`.
     pub(crate) fn encode_root(&self, feature_level: u16) -> DmaBuf {
         let mut buf = DmaBuf::zeroed(BLOCK_BYTES);
-        self.encode_version_into(PRERELEASE_ROOT_VERSION_MAX + feature_level, &mut buf);
+        self.encode_version_into(ROOT_VERSION_BASE + feature_level, &mut buf);
         buf
     }
 
@@ -217,7 +211,7 @@ impl FileHeader {
 pub(crate) fn root_feature_level(block: &[u8]) -> u16 {
     let mut r = Reader::new(block);
     let version = r.take(8).and_then(|_magic| r.u16());
-    version.expect("the header is valid") - PRERELEASE_ROOT_VERSION_MAX
+    version.expect("the header is valid") - ROOT_VERSION_BASE
 }
 
 /// Reads a file's first block. Returns empty bytes if the block is still unreadable after retries.
@@ -279,5 +273,14 @@ mod tests {
             ),
             "{problem:?}"
         );
+    }
+
+    #[test]
+    fn newer_file_is_unsupported_and_not_corrupt() {
+        let mut block = DmaBuf::zeroed(BLOCK_BYTES);
+        header().encode_version_into(VERSION + 1, &mut block);
+        let error = FileHeader::require(FileKind::Wal, Path::new("x"), &block).unwrap_err();
+        assert!(matches!(error, StorageError::Foreign { .. }), "{error}");
+        assert!(error.to_string().contains("format version 2"), "{error}");
     }
 }

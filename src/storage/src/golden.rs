@@ -42,23 +42,6 @@ pub(crate) fn assert_golden(name: &str, bytes: &[u8]) {
     assert_eq!(Some(&*actual), expected);
 }
 
-/// Returns the bytes of the line of `golden.txt` with this name.
-pub(crate) fn golden(name: &str) -> Vec<u8> {
-    let mut lines = GOLDEN.lines().filter_map(|line| line.split_once(' '));
-    let (_, text) = lines.find(|(found, _)| *found == name).unwrap();
-    let mut bytes = Vec::new();
-    // The parts alternate between hexadecimal bytes and counts of zeros.
-    for (index, part) in text.split(['[', ']']).enumerate() {
-        if index % 2 == 1 {
-            bytes.resize(bytes.len() + part.parse::<usize>().unwrap(), 0);
-            continue;
-        }
-        let pairs = (0..part.len()).step_by(2).map(|at| &part[at..at + 2]);
-        bytes.extend(pairs.map(|pair| u8::from_str_radix(pair, 16).unwrap()));
-    }
-    bytes
-}
-
 #[test]
 fn wal_file_header_format_is_stable() {
     let header = WalFileHeader {

@@ -149,16 +149,6 @@ impl Bucket {
             .await
     }
 
-    /// Checks that no cluster in a store was written by a development build before 0.1.0, with one
-    /// listing and one get per cluster.
-    pub async fn check_no_prerelease_cluster(config: &RemoteConfig) -> Result<(), RemoteError> {
-        for cluster_id in Self::cluster_ids(config).await? {
-            let bucket = Self::new(config.clone(), cluster_id);
-            bucket.client().check_not_prerelease().await?;
-        }
-        Ok(())
-    }
-
     /// Lists the topics that have objects, in order.
     pub async fn topics(&self) -> Result<Vec<Uuid>, RemoteError> {
         self.client()

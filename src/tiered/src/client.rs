@@ -329,19 +329,6 @@ impl Client {
         self.get(&name, 0..1).await.map(drop)
     }
 
-    /// Fails if a development build before 0.1.0 wrote this cluster's objects. The probe object
-    /// shows that, because a cluster writes it before any other.
-    pub(crate) async fn check_not_prerelease(&self) -> Result<(), RemoteError> {
-        let name = self.names.cluster_object(PROBE_OBJECT);
-        let Some(header) = self.get(&name, 0..envelope::HEADER_BYTES as u64).await? else {
-            return Ok(());
-        };
-        match envelope::check_header(&name, &header, false) {
-            Err(error @ RemoteError::PrereleaseFormat { .. }) => Err(error),
-            _ => Ok(()),
-        }
-    }
-
     /// Writes an object, and succeeds only if the object then has these bytes.
     pub(crate) async fn write(
         &self,

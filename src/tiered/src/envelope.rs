@@ -27,10 +27,8 @@ use crate::RemoteError;
 pub const CHUNK_BYTES: usize = 256 << 10;
 
 const MAGIC: [u8; 4] = *b"TWOB";
-const VERSION: u8 = 2;
-/// The version that the development builds before 0.1.0 wrote.
-const PRERELEASE_VERSION: u8 = 1;
-pub(crate) const HEADER_BYTES: usize = 8;
+pub(crate) const VERSION: u8 = 2;
+const HEADER_BYTES: usize = 8;
 const SALT_BYTES: usize = 32;
 const CRC_BYTES: usize = 4;
 
@@ -161,11 +159,6 @@ pub(crate) fn check_header<'a>(
         return Err(invalid());
     }
 
-    if version == PRERELEASE_VERSION {
-        return Err(RemoteError::PrereleaseFormat {
-            object: name.to_owned(),
-        });
-    }
     if version != VERSION {
         return Err(RemoteError::UnsupportedVersion {
             object: name.to_owned(),

@@ -64,23 +64,17 @@ pub enum RemoteError {
         /// A description of the mismatch.
         detail: String,
     },
-    /// An object was written in a newer format.
-    #[error("object {object} has format version {version}; upgrade Tailwater to read it")]
+    /// An object is intact, but has an unknown format version.
+    #[error(
+        "object {object} has format version {version}, but this release reads only version {}; for \
+         a higher one, use a newer version of Tailwater",
+        crate::envelope::VERSION
+    )]
     UnsupportedVersion {
         /// The object's name.
         object: String,
         /// The object's version.
         version: u8,
-    },
-    /// An object was written by a development build before 0.1.0.
-    #[error(
-        "object {object} was written by a development build from before Tailwater 0.1.0 (format \
-         version 1), which this version cannot read; use an empty bucket or prefix, and to keep \
-         the topics, serve them with that build and copy them with `tailwater links`"
-    )]
-    PrereleaseFormat {
-        /// The object's name.
-        object: String,
     },
     /// The store overwrites an object on a create-only put, so writers cannot be fenced.
     #[error(
@@ -168,9 +162,7 @@ impl RemoteError {
                 counter: Counter::RemoteErrorsWrongKey,
                 message: "wrong encryption key for remote storage",
             },
-            Self::UnsupportedVersion { .. }
-            | Self::PrereleaseFormat { .. }
-            | Self::NoConditionalPut => Condition {
+            Self::UnsupportedVersion { .. } | Self::NoConditionalPut => Condition {
                 counter: Counter::RemoteErrorsUnsupported,
                 message: "remote storage is incompatible",
             },

@@ -288,21 +288,12 @@ fn with_level_2() -> StorageConfig {
 }
 
 #[test]
-fn startup_rejects_directory_of_a_prerelease_build() {
-    // Those builds wrote versions 1 to 9. Their feature bits were those of the first build, a
-    // standalone broker, a cluster node and an encrypted cluster node.
-    for version in 1..=9 {
-        for feature_bits in [0, 0b101, 0b111, 0b1111] {
-            let mut sim = prepared(9, &small());
-            edit_root(&mut sim, move |block| {
-                block[VERSION_AT] = version;
-                block[16] = feature_bits;
-            });
-            let message = startup_error_without_changes(&mut sim, &small(), 1);
-            let expected = format!("before Tailwater 0.1.0 (file format {version})");
-            assert!(message.contains(&expected), "{message}");
-        }
-    }
+fn startup_rejects_directory_of_an_unknown_format() {
+    let version = LEVEL_1_VERSION - 1;
+    let mut sim = prepared(9, &small());
+    edit_root(&mut sim, move |block| block[VERSION_AT] = version);
+    let message = startup_error_without_changes(&mut sim, &small(), 1);
+    assert!(message.contains("format version 9"), "{message}");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use tailwater_shards::Counter;
 use tailwater_storage::{AbortedTransaction, EpochStart};
-use tailwater_tiered::{Bucket, CHUNK_BYTES, ManifestKind, RemoteConfig, RemoteError};
+use tailwater_tiered::{CHUNK_BYTES, ManifestKind, RemoteConfig, RemoteError};
 
 use crate::golden::{self, UNENCRYPTED};
 use crate::harness::*;
@@ -56,39 +56,41 @@ fn reads_buckets_of_format_version_2() {
     }
 }
 
-/// Returns a stored bucket with the frame headers of the builds before 0.1.0.
-fn with_prerelease_headers(text: &str) -> String {
-    text.replace("54574f420200fdff", "54574f420100feff")
-        .replace("54574f420201fdfe", "54574f420101fefe")
+/// Returns a stored bucket whose frame headers have another format version.
+fn with_version(text: &str, version: u8) -> String {
+    let header = |version: u8, cipher: u8| {
+        format!(
+            "54574f42{version:02x}{cipher:02x}{:02x}{:02x}",
+            !version, !cipher
+        )
+    };
+    text.replace(&header(2, 0), &header(version, 0))
+        .replace(&header(2, 1), &header(version, 1))
 }
 
 #[test]
-fn bucket_of_a_prerelease_build_is_rejected_and_not_taken_for_corrupt_or_empty() {
-    for (text, keys) in [(UNENCRYPTED, None), (ENCRYPTED, master_keys(1, &[]))] {
-        run(async move |_| {
-            let current = config(&golden::load(text));
-            Bucket::check_no_prerelease_cluster(&current).await.unwrap();
-
-            let store = golden::load(&with_prerelease_headers(text));
-            let bucket = open(RemoteConfig {
-                keys,
-                ..config(&store)
+fn bucket_of_an_unknown_format_is_rejected_and_not_taken_for_corrupt_or_empty() {
+    for version in [1, 3] {
+        for (text, keys) in [(UNENCRYPTED, None), (ENCRYPTED, master_keys(1, &[]))] {
+            run(async move |_| {
+                let store = golden::load(&with_version(text, version));
+                let bucket = open(RemoteConfig {
+                    keys,
+                    ..config(&store)
+                });
+                let expected = format!("version {version}, but this release reads only version 2");
+                for result in [
+                    bucket.get_cluster_object("metadata/1").await.map(drop),
+                    bucket.load_manifest(TP).await.map(drop),
+                ] {
+                    let error = result.unwrap_err();
+                    assert!(error.to_string().contains(&expected), "{error}");
+                }
+                assert_eq!(counter(Counter::RemoteErrorsCorrupt), 0);
+                assert_eq!(counter(Counter::RemotePutRequests), 0);
+                assert_eq!(counter(Counter::RemoteDeleteRequests), 0);
             });
-            for result in [
-                Bucket::check_no_prerelease_cluster(bucket.config()).await,
-                bucket.get_cluster_object("metadata/1").await.map(drop),
-                bucket.load_manifest(TP).await.map(drop),
-                bucket.verify().await.map(drop),
-            ] {
-                assert!(
-                    matches!(result, Err(RemoteError::PrereleaseFormat { .. })),
-                    "{result:?}"
-                );
-            }
-            assert_eq!(counter(Counter::RemoteErrorsCorrupt), 0);
-            assert_eq!(counter(Counter::RemotePutRequests), 0);
-            assert_eq!(counter(Counter::RemoteDeleteRequests), 0);
-        });
+        }
     }
 }
 

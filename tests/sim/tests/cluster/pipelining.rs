@@ -238,7 +238,6 @@ fn follower_that_grants_an_endless_window_and_never_reads_gets_one_response_ahea
     assert_eq!(sent_bytes / BATCH_BYTES, 3);
 }
 
-/// Development builds marked a fetch that overlaps others with this tag.
 #[test]
 fn fetch_with_an_unknown_tag_is_an_ordinary_fetch() {
     let mut cluster = start_with_window();
