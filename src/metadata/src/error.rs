@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tailwater_codec::DecodeError;
+use tailwater_codec::{DecodeError, NewerFormat};
 
 use crate::SecurityError;
 use crate::error_code as code;
@@ -147,6 +147,12 @@ pub enum MetadataError {
     /// No member of the quorum has this ID.
     #[error("Node {0} is neither a voter nor an observer of this cluster's quorum.")]
     ControllerIdNotRegistered(i32),
+}
+
+impl From<NewerFormat> for MetadataError {
+    fn from(error: NewerFormat) -> Self {
+        Self::StoredMetadata(error.to_string())
+    }
 }
 
 impl From<DecodeError> for MetadataError {

@@ -14,6 +14,7 @@ use crate::{Placement, PlacementCause, placement};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tailwater_codec::StoredFormat;
 use tailwater_codec::disk::{Reader, Writer};
 use uuid::Uuid;
 
@@ -320,6 +321,7 @@ impl MetadataRecord {
     pub fn decode(bytes: &[u8]) -> Result<Self, MetadataError> {
         let mut from = Reader::new(bytes);
         let version = from.u8()?;
+        StoredFormat::new("a metadata record", VERSION.into()).check(version.into())?;
         if version != VERSION {
             return Err(MetadataError::StoredMetadata(format!(
                 "unknown metadata record version {version}"
@@ -540,5 +542,11 @@ mod tests {
         }
         MetadataRecord::decode(&[2, 1]).unwrap_err();
         MetadataRecord::decode(&[1, 99]).unwrap_err();
+    }
+
+    #[test]
+    fn record_of_a_newer_format_is_rejected() {
+        let newer = MetadataRecord::decode(&[VERSION + 1]);
+        assert!(newer.is_err_and(|error| error.to_string().contains("use a newer version")));
     }
 }

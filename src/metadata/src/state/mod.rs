@@ -20,6 +20,7 @@ use crate::placement::{self, SlotUsage};
 use crate::{Item, MetadataError, Placement, PlacementCause};
 use bytes::Bytes;
 use std::sync::Arc;
+use tailwater_codec::StoredFormat;
 use tailwater_codec::disk::{Reader, Writer};
 use uuid::Uuid;
 
@@ -333,7 +334,9 @@ impl MetadataState {
     fn decode(settings: Arc<BrokerSettings>, bytes: &[u8]) -> Result<Self, MetadataError> {
         let mut from = Reader::new(bytes);
         let version = from.u8()?;
-        if !(FIRST_SNAPSHOT_VERSION..=PLACEMENT_SNAPSHOT_VERSION).contains(&version) {
+        StoredFormat::new("the metadata snapshot", PLACEMENT_SNAPSHOT_VERSION.into())
+            .check(version.into())?;
+        if version < FIRST_SNAPSHOT_VERSION {
             return Err(MetadataError::StoredMetadata(format!(
                 "unknown metadata snapshot version {version}"
             )));
@@ -434,5 +437,11 @@ mod tests {
         };
         state.apply(&change).unwrap();
         assert!(state.image().access_version() > before);
+    }
+
+    #[test]
+    fn snapshot_of_a_newer_format_is_rejected() {
+        let newer = MetadataState::decode(Arc::default(), &[PLACEMENT_SNAPSHOT_VERSION + 1]);
+        assert!(newer.is_err_and(|error| error.to_string().contains("use a newer version")));
     }
 }

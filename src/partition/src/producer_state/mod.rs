@@ -31,6 +31,7 @@ use bytes::Bytes;
 use hashbrown::HashMap;
 use rustc_hash::FxBuildHasher;
 use std::collections::{BTreeMap, VecDeque};
+use tailwater_codec::StoredFormat;
 use tailwater_codec::disk::{Reader, Writer};
 use tailwater_record::BatchHeader;
 use tailwater_shards::mutant::{self, Mutant};
@@ -412,6 +413,9 @@ impl ProducerStates {
     fn decode(bytes: &[u8]) -> Result<Self, PartitionError> {
         let mut from = Reader::new(bytes);
         let version = from.u8()?;
+        StoredFormat::new("the producer snapshot", VERSION.into())
+            .check(version.into())
+            .map_err(|error| PartitionError::CorruptProducerState(error.to_string()))?;
         if version != VERSION {
             return Err(PartitionError::CorruptProducerState(format!(
                 "unknown producer snapshot version {version}"

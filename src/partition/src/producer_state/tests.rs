@@ -526,3 +526,9 @@ fn producer_snapshot_format_is_stable() {
         020000000400000002000000000000000400000000000000";
     assert_eq!(format!("{:x}", log.states.snapshot()), expected);
 }
+
+#[test]
+fn snapshot_of_a_newer_format_is_rejected() {
+    let newer = ProducerStates::decode(&[VERSION + 1]);
+    assert!(newer.is_err_and(|error| error.to_string().contains("use a newer version")));
+}

@@ -33,7 +33,7 @@ use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{BLOCK_BYTES, File, IoClass, OpenOptions, random_uuid, sleep};
 use uuid::Uuid;
 
-use super::{LOG, corrupt, frame};
+use super::{LOG, check_version, corrupt, frame};
 use crate::MemberId;
 use crate::encoding::Encoded;
 use crate::types::Vote;
@@ -92,10 +92,7 @@ impl Header {
     fn decode(payload: &[u8]) -> io::Result<Self> {
         let mut r = Reader::new(payload);
         let version = r.u16().map_err(corrupt)?;
-        if version != VERSION {
-            let message = format!("the log has the unsupported format version {version}");
-            return Err(io::Error::other(message));
-        }
+        check_version("the Raft log", VERSION, version)?;
         Self::decode_fields(r).map_err(corrupt)
     }
 
@@ -297,4 +294,18 @@ async fn read_header(file: &File) -> io::Result<Header> {
     }
     let latest = headers.into_iter().max_by_key(|header| header.sequence);
     latest.ok_or_else(|| corrupt("every copy of the log's header is damaged"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_of_a_newer_format_is_not_corrupt() {
+        let newer = Header::decode(&(VERSION + 1).to_le_bytes());
+        assert!(newer.is_err_and(|error| {
+            error.kind() != io::ErrorKind::InvalidData
+                && error.to_string().contains("use a newer version")
+        }));
+    }
 }

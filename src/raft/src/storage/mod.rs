@@ -13,6 +13,7 @@ mod snapshot_store;
 use std::io;
 use std::path::Path;
 
+use tailwater_codec::StoredFormat;
 use tailwater_shards::dir;
 
 pub(crate) use self::log_store::LogStore;
@@ -81,6 +82,18 @@ async fn sync_parent(path: &Path) -> io::Result<()> {
 /// Returns an error that [`to_raft_error`] reports as corruption.
 fn corrupt(reason: impl ToString) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.to_string())
+}
+
+/// Checks that the file that `name` describes has the format version `expected`. The error is not
+/// that of [`corrupt`], because the file is intact.
+fn check_version(name: &'static str, expected: u16, found: u16) -> io::Result<()> {
+    let format = StoredFormat::new(name, expected.into());
+    format.check(found.into()).map_err(io::Error::other)?;
+    if found != expected {
+        let message = format!("{name} has the unknown format version {found}");
+        return Err(io::Error::other(message));
+    }
+    Ok(())
 }
 
 /// Converts an error of [`open`] or [`discard`].

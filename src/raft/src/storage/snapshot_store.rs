@@ -14,7 +14,7 @@ use tailwater_codec::disk::{Reader, Writer};
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{File, IoClass, OpenOptions, dir, sleep};
 
-use super::{SNAPSHOT, corrupt, frame};
+use super::{SNAPSHOT, check_version, corrupt, frame};
 use crate::SNAPSHOT_BYTES_MAX;
 use crate::encoding::Encoded;
 use crate::types::{LogId, Snapshot, SnapshotMeta};
@@ -121,10 +121,7 @@ async fn read(path: &Path) -> io::Result<Snapshot> {
     let header = frame::read(&file, 0, size).await?;
     let mut r = Reader::new(&header);
     let version = r.u16().map_err(corrupt)?;
-    if version != VERSION {
-        let message = format!("the snapshot has the unsupported format version {version}");
-        return Err(io::Error::other(message));
-    }
+    check_version("the Raft snapshot", VERSION, version)?;
     let meta = SnapshotMeta::decode(&mut r).map_err(corrupt)?;
     r.finish().map_err(corrupt)?;
 

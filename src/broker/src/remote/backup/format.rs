@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
+use tailwater_codec::StoredFormat;
 use tailwater_codec::disk::{Reader, Writer};
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_metadata::{
@@ -355,9 +356,10 @@ impl MetadataBackup {
         };
 
         let mut reader = Reader::new(bytes);
-        match reader.u8()? {
-            FORMAT_VERSION => {}
-            other => return Err(unknown("format version", other)),
+        let version = reader.u8()?;
+        StoredFormat::new("the backup", FORMAT_VERSION.into()).check(version.into())?;
+        if version != FORMAT_VERSION {
+            return Err(unknown("format version", version));
         }
 
         let written_ms = reader.i64()?;
@@ -411,4 +413,15 @@ impl MetadataBackup {
 fn invalid(number: u64, error: &MetadataError) -> BackupError {
     let detail = error.to_string();
     BackupError::Invalid { number, detail }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backup_of_a_newer_format_is_rejected() {
+        let newer = MetadataBackup::decode(1, &Bytes::from(vec![FORMAT_VERSION + 1]));
+        assert!(newer.is_err_and(|error| error.to_string().contains("use a newer version")));
+    }
 }
