@@ -16,8 +16,6 @@ use crate::Result;
 
 const POSITION_KEY: &str = "log-position";
 pub(crate) const TABLE_KEY_PREFIX: &str = "table/";
-/// The key under which builds before 0.1.0 kept all tables.
-const OLD_FORMAT_KEY: &str = "tables";
 /// The time between commits of a position that has moved without any records.
 const IDLE_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -64,13 +62,6 @@ where
     /// Applies a record of the state topic.
     pub(crate) fn restore(&mut self, record: &Record) -> Result<()> {
         let key = String::from_utf8_lossy(record.key.as_deref().unwrap_or_default());
-        if key == OLD_FORMAT_KEY {
-            return Err(JobError::Fatal(
-                "the job's state is from an older build; delete the job and create a new one"
-                    .to_owned(),
-            ));
-        }
-
         let value = record.value.as_deref();
         if key == POSITION_KEY {
             self.committed_position = value.map(parse).transpose()?;

@@ -2,6 +2,7 @@
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use tailwater_client::stored_format::NewerFormat;
 use tailwater_service::{ServiceError, error_response};
 use tailwater_source::SourceError;
 
@@ -58,6 +59,13 @@ impl JobError {
 
 impl From<tailwater_client::Error> for JobError {
     fn from(error: tailwater_client::Error) -> Self {
+        Self::Unavailable(error.to_string())
+    }
+}
+
+/// A job retries, so that it continues without anybody's action once a newer instance has it.
+impl From<NewerFormat> for JobError {
+    fn from(error: NewerFormat) -> Self {
         Self::Unavailable(error.to_string())
     }
 }

@@ -165,6 +165,8 @@ impl JobLog {
             }
             state.next_offset = chunk.next_offset;
         }
+
+        lock(&self.jobs.state).check_format()?;
         Ok(())
     }
 

@@ -28,6 +28,7 @@ use tailwater_analytics_api::{
 };
 use tailwater_client::Record;
 use tailwater_client::now_ms;
+use tailwater_client::stored_format::{NewerFormat, StoredFormat, record_version};
 use tailwater_service::Priority;
 use tailwater_source::{AcceptedLoss, Fingerprints, Offsets};
 use tokio::time::Instant;
@@ -37,6 +38,8 @@ use crate::JobError;
 use crate::counts::PendingCommits;
 use crate::loss::show_loss;
 use crate::task::{Task, merge_status, severity};
+
+const FORMAT: StoredFormat = StoredFormat::new("a job's definition or status", 1);
 
 /// A value in the jobs topic.
 pub(crate) trait Entry: Serialize + DeserializeOwned {
@@ -404,6 +407,8 @@ pub(crate) struct ClusterState {
     /// The IDs and types of the keys whose last value this version cannot parse. Their jobs are
     /// left to other instances.
     unreadable: BTreeSet<(Uuid, String)>,
+    /// The keys whose last value has a newer format.
+    newer: BTreeMap<String, NewerFormat>,
 }
 
 impl ClusterState {
@@ -419,6 +424,14 @@ impl ClusterState {
     /// Applies the next record of the topic. A record with an unknown kind of key is ignored.
     pub(crate) fn apply(&mut self, record: &Record) {
         let key = String::from_utf8_lossy(record.key.as_deref().unwrap_or_default());
+        if record.value.is_some()
+            && let Err(error) = FORMAT.check(record_version(record))
+        {
+            self.newer.insert(key.into_owned(), error);
+            return;
+        }
+        self.newer.remove(&*key);
+
         let Some((entry_type, id)) = key.split_once('/') else {
             return;
         };
@@ -445,6 +458,15 @@ impl ClusterState {
                 "ignoring an unreadable record of the jobs topic"
             );
             self.unreadable.insert((id, entry_type.to_owned()));
+        }
+    }
+
+    /// Fails while the topic has an entry of a newer format. The state is then incomplete, so using
+    /// it could delete that job's other entries, or give its name to another job.
+    pub(crate) fn check_format(&self) -> Result<(), NewerFormat> {
+        match self.newer.values().next() {
+            Some(error) => Err(*error),
+            None => Ok(()),
         }
     }
 
@@ -741,6 +763,8 @@ fn store<T: Entry>(entries: &mut Entries<T>, id: Uuid, record: &Record) -> serde
 
 #[cfg(test)]
 mod tests {
+    use tailwater_client::stored_format::with_version;
+
     use super::*;
 
     const fn id(number: u128) -> Uuid {
@@ -898,7 +922,7 @@ mod tests {
     }
 
     #[test]
-    fn job_of_a_newer_version_is_neither_run_nor_removed() {
+    fn unreadable_job_is_neither_run_nor_removed() {
         let mut state = ClusterState::default();
         define(&mut state, id(1), "a");
         append(
@@ -909,5 +933,21 @@ mod tests {
             },
         );
         assert!(state.jobs().is_empty() && state.garbage().is_empty());
+    }
+
+    #[test]
+    fn entry_of_a_newer_format_is_rejected_until_it_is_deleted() {
+        let mut state = ClusterState::default();
+        define(&mut state, id(1), "a");
+        assert!(state.check_format().is_ok());
+
+        let claim = Claim { instance: id(2) }.record(id(1));
+        append(&mut state, with_version(claim, 2));
+        define(&mut state, id(3), "b");
+        let error = state.check_format().unwrap_err();
+        assert!(error.to_string().contains("format version 2"), "{error}");
+
+        append(&mut state, Claim::tombstone(id(1)));
+        assert!(state.check_format().is_ok());
     }
 }

@@ -16,6 +16,7 @@ use arrow::datatypes::SchemaRef;
 use async_trait::async_trait;
 use bytes::Bytes;
 use roaring::RoaringBitmap;
+use tailwater_client::stored_format::StoredFormat;
 use tailwater_jobs::JobError;
 use tailwater_source::{Fingerprints, Offsets};
 use uuid::Uuid;
@@ -24,6 +25,10 @@ use crate::error::Result;
 use crate::files::{Bounds, DataFile};
 use crate::location::Location;
 use crate::partitioning::PartitionField;
+
+/// The format of all that sinks keep in a table besides its rows, such as their offsets. A table
+/// that names no version has version 1.
+pub(crate) const SINK_STATE_FORMAT: StoredFormat = StoredFormat::new("the sink's state", 1);
 
 /// Maximum attempts of a commit that conflicts with unrelated commits, such as compactions.
 pub(crate) const COMMIT_ATTEMPTS_MAX: usize = 5;

@@ -22,9 +22,10 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
+use tailwater_client::stored_format::json_version;
 use tailwater_source::{Fingerprints, Offsets};
 
-use crate::committer::{Committer, FileChanges, TableOptions};
+use crate::committer::{Committer, FileChanges, SINK_STATE_FORMAT, TableOptions};
 use crate::delta::schema;
 use crate::error::{OrFatal, Result, conflict};
 use crate::files::DataFile;
@@ -45,6 +46,13 @@ struct PlainCommit {
     partition_columns: Vec<String>,
     /// Final names by staged name.
     files: BTreeMap<String, String>,
+}
+
+impl PlainCommit {
+    fn decode(name: &str, json: &[u8]) -> Result<Self> {
+        SINK_STATE_FORMAT.check(json_version(json))?;
+        serde_json::from_slice(json).or_fatal(&format!("read {name}"))
+    }
 }
 
 /// The committer of plain Parquet files.
@@ -84,8 +92,7 @@ impl PlainCommitter {
         // Finish that commit, in case its writer crashed, and continue from its state.
         if this.version > 0 {
             let name = this.commit_name(this.version);
-            let commit: PlainCommit = serde_json::from_slice(&this.location.get(&name).await?)
-                .or_fatal(&format!("read {name}"))?;
+            let commit = PlainCommit::decode(&name, &this.location.get(&name).await?)?;
             this.recover(commit.files).await?;
             this.options
                 .check_partition_names(&commit.partition_columns)?;
@@ -268,5 +275,19 @@ impl Committer for PlainCommitter {
         self.version += 1;
         self.offsets = commit.offsets;
         self.publish(commit.files).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commit_of_a_newer_format_is_rejected() {
+        let current = br#"{"offsets": {}, "partition_columns": [], "files": {}}"#;
+        assert!(PlainCommit::decode("1.json", current).is_ok());
+
+        let newer = PlainCommit::decode("1.json", br#"{"format_version": 2}"#);
+        assert!(newer.is_err_and(|error| error.to_string().contains("format version 2")));
     }
 }

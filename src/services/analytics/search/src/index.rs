@@ -14,6 +14,8 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::IndexSpec;
+use tailwater_client::stored_format::{StoredFormat, json_version};
+use tailwater_jobs::JobError;
 use tailwater_service::lock;
 use tailwater_source::{Fingerprints, Offsets};
 use tantivy::directory::{META_LOCK, MmapDirectory};
@@ -34,6 +36,7 @@ use crate::error::{Result, SearchError};
 use crate::schema::{FIELDS, FORMAT_VERSION, STEM_TOKENIZER, TOKENIZER};
 use crate::tokenizer::{PathTokenizer, stem_analyzer};
 
+const FORMAT: StoredFormat = StoredFormat::new("the search index", FORMAT_VERSION);
 const WRITER_MEMORY_BYTES: usize = 48 << 20;
 /// The share of deleted documents at which a segment is rewritten.
 const DELETED_RATIO_MAX: f32 = 0.25;
@@ -122,9 +125,12 @@ impl TopicIndex {
         let directory = MmapDirectory::open(&path).map_err(TantivyError::from)?;
         let index = Index::open(directory.clone())?;
 
+        let payload = index.load_metas()?.payload.unwrap_or_default();
+        let version = json_version(payload.as_bytes());
+        FORMAT.check(version).map_err(JobError::from)?;
+
         // Accept only an index whose payload and fields have the current format.
-        let commit =
-            serde_json::from_str::<CommitPayload>(&index.load_metas()?.payload.unwrap_or_default());
+        let commit = serde_json::from_str::<CommitPayload>(&payload);
         let commit = commit.ok().filter(|commit| {
             commit.format_version == FORMAT_VERSION && index.schema() == FIELDS.schema
         });

@@ -15,7 +15,7 @@ use tantivy::schema::{
 use crate::plain_text::signed_tokens;
 use crate::tokenizer::{PATH_END, tokenize};
 
-/// The version of the schema, the tokenizer and the term encoding. An index of another version is
+/// The version of the schema, the tokenizer and the term encoding. An index of an older version is
 /// rebuilt.
 pub(crate) const FORMAT_VERSION: u32 = 4;
 pub(crate) const TOKENIZER: &str = "path";

@@ -419,3 +419,24 @@ fn reuses_an_index_only_for_the_same_model_and_log() {
         assert_eq!(index.unwrap().searcher().num_docs(), documents);
     }
 }
+
+#[test]
+fn index_of_a_newer_format_is_rejected_and_kept() {
+    let directory = tempfile::tempdir().unwrap();
+    let open = || {
+        let store = IndexStore::new(directory.path().into());
+        store.get_or_create(Uuid::nil(), IndexIdentity::default(), &Offsets::new())
+    };
+
+    let index = open().unwrap();
+    let mut writer = index.writer().unwrap();
+    let mut prepared = writer.prepare_commit().unwrap();
+    prepared.set_payload(r#"{"format_version": 99}"#);
+    prepared.commit().unwrap();
+    drop(writer);
+
+    // The second attempt would succeed if the first had deleted the index.
+    for _ in 0..2 {
+        assert!(open().is_err_and(|error| error.to_string().contains("format version 99")));
+    }
+}

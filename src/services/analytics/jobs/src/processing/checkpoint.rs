@@ -4,9 +4,20 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::JobStatus;
+use tailwater_client::Record;
+use tailwater_client::stored_format::{StoredFormat, record_version};
 use tailwater_source::{Fingerprints, Offsets};
 
 use super::buffer::BufferUsage;
+use crate::JobError;
+
+/// The format of all records in a state topic: the checkpoints, and the state of the processor.
+const FORMAT: StoredFormat = StoredFormat::new("the job's state", 1);
+
+/// Fails if a record of a state topic has a newer format.
+pub(super) fn check_format(record: &Record) -> Result<(), JobError> {
+    Ok(FORMAT.check(record_version(record))?)
+}
 
 /// The job's input offsets and status, written to the state topic as the last record of each
 /// transaction.
@@ -42,5 +53,22 @@ impl Checkpoint {
             fingerprints.retain(|partition, _| !positions.contains_key(partition));
             fingerprints.extend(later.fingerprints.get(topic).into_iter().flatten());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tailwater_client::stored_format::with_version;
+
+    use super::*;
+
+    #[test]
+    fn state_of_a_newer_format_is_rejected_until_an_upgrade() {
+        let record = Record::new("{}").with_key("log-position");
+        assert!(check_format(&record).is_ok());
+
+        let error = check_format(&with_version(record, 2)).unwrap_err();
+        assert!(!error.is_permanent());
+        assert!(error.to_string().contains("format version 2"), "{error}");
     }
 }

@@ -24,7 +24,7 @@ use tailwater_source::{
 };
 
 use super::buffer::FULL_WARNING;
-use super::checkpoint::Checkpoint;
+use super::checkpoint::{Checkpoint, check_format};
 use super::inputs::{InputTopic, REFRESH_INTERVAL};
 use super::protocol::{FromWorker, InputSetup};
 use super::suspension::{Suspension, time_until};
@@ -224,6 +224,7 @@ impl<'a> Driver<'a> {
         reader.assign(0, offsets);
         while let Some(chunk) = reader.next().await? {
             for record in chunk.records {
+                check_format(&record)?;
                 self.processor.restore(&record)?;
                 self.outputs.restore(&record);
                 history.apply(record);

@@ -20,7 +20,7 @@ use tailwater_source::Offsets;
 use super::checkpoint;
 use super::deletion_vectors::Descriptor;
 use super::file_actions::{self, LoggedFile, LoggedFiles, file_name};
-use super::sink_state::{SinkState, is_restore};
+use super::sink_state::{SinkState, check_format, is_restore};
 use crate::committer::{Rollback, STORED_FILES_MAX, TableOptions};
 use crate::error::{OrFatal, Result, blocking, conflict};
 use crate::location::Location;
@@ -297,6 +297,7 @@ impl LogState {
     fn apply(&mut self, lines: &[u8]) -> Result<()> {
         for action in actions(lines) {
             let action = action?;
+            check_format(&action)?;
             self.sink.apply(&action);
 
             if action["protocol"].is_object() {
@@ -357,5 +358,24 @@ impl LogState {
                  repeat; unset it, or use a new table if the sink has not committed for that long"
             )))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sink_state_of_a_newer_format_is_rejected() {
+        let mut state = LogState {
+            app_prefix: "tailwater.orders.".to_owned(),
+            ..LogState::default()
+        };
+        let current = br#"{"txn":{"appId":"tailwater-state.format-version","version":1}}"#;
+        assert!(state.apply(current).is_ok());
+
+        let newer = br#"{"txn":{"appId":"tailwater-state.format-version","version":2}}"#;
+        let error = state.apply(newer).unwrap_err();
+        assert!(error.to_string().contains("format version 2"), "{error}");
     }
 }

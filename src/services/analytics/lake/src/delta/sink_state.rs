@@ -3,6 +3,7 @@
 //!
 //! | `appId`, after `tailwater-state.` | `version` |
 //! |---|---|
+//! | `format-version` | The version of the sinks' state, if it is not 1 |
 //! | `restores` | The number of `RESTORE` commits that any sink has seen |
 //! | `gaps` | How often a sink could not search all commits for a `RESTORE` |
 //! | `SOURCE.restores`, `SOURCE.gaps` | Both counts at the last commit for `SOURCE` |
@@ -21,9 +22,11 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 use tailwater_source::Fingerprints;
 
-use crate::committer::Rollback;
+use crate::committer::{Rollback, SINK_STATE_FORMAT};
+use crate::error::Result;
 
 const PREFIX: &str = "tailwater-state.";
+const FORMAT_VERSION: &str = "format-version";
 const RESTORES: &str = "restores";
 const GAPS: &str = "gaps";
 /// The value of all numbers of a fingerprint that has been removed.
@@ -147,6 +150,16 @@ impl SinkState {
             })
             .collect()
     }
+}
+
+/// Fails if an action of the log gives the sinks' state a newer format.
+pub(super) fn check_format(action: &Value) -> Result<()> {
+    if key(action) == Some(FORMAT_VERSION)
+        && let Some(version) = action["txn"]["version"].as_u64()
+    {
+        SINK_STATE_FORMAT.check(u32::try_from(version).unwrap_or(u32::MAX))?;
+    }
+    Ok(())
 }
 
 pub(super) fn is_restore(action: &Value) -> bool {

@@ -36,7 +36,7 @@ use self::listing::FileListing;
 use self::snapshot::SnapshotWriter;
 use crate::committer::{
     COMMIT_ATTEMPTS_MAX, Committer, FileChanges, FileStore, KEY_STATE_PROPERTY, Operation,
-    Rollback, StoredFile, TableOptions,
+    Rollback, SINK_STATE_FORMAT, StoredFile, TableOptions,
 };
 use crate::error::{OrFatal, Result, blocking, conflict};
 use crate::files::DataFile;
@@ -44,6 +44,8 @@ use crate::location::{Location, StorageVariables};
 
 /// The schema ID that stands for the schema that the same commit has added last.
 const LAST_ADDED_SCHEMA: i32 = -1;
+/// The table property with the version of [`SINK_STATE_FORMAT`].
+const FORMAT_PROPERTY: &str = "tailwater.format-version";
 
 /// The committer of an Iceberg table.
 pub(crate) struct IcebergCommitter {
@@ -145,6 +147,7 @@ impl IcebergCommitter {
     }
 
     fn stored_offsets(&self, metadata: &TableMetadata) -> Result<Offsets> {
+        check_format(metadata.properties())?;
         json_property(metadata, &self.offsets_property())
     }
 
@@ -449,6 +452,16 @@ impl Committer for IcebergCommitter {
     }
 }
 
+/// Fails if a table's properties have a sink's state of a newer format.
+fn check_format(properties: &HashMap<String, String>) -> Result<()> {
+    if let Some(text) = properties.get(FORMAT_PROPERTY) {
+        let version = text.parse::<u32>();
+        let version = version.or_fatal(&format!("read table property {FORMAT_PROPERTY}"))?;
+        SINK_STATE_FORMAT.check(version)?;
+    }
+    Ok(())
+}
+
 /// Parses a property that holds a JSON object. A missing property counts as an empty object.
 fn json_property<T: DeserializeOwned>(table: &TableMetadata, key: &str) -> Result<T> {
     serde_json::from_str(table.properties().get(key).map_or("{}", String::as_str))
@@ -513,4 +526,18 @@ fn with_child_ids(field: &Field, last_id: &mut i32) -> Field {
         }
         primitive => primitive.clone(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sink_state_of_a_newer_format_is_rejected() {
+        assert!(check_format(&HashMap::new()).is_ok());
+
+        let newer = HashMap::from([(FORMAT_PROPERTY.to_owned(), "2".to_owned())]);
+        let error = check_format(&newer).unwrap_err();
+        assert!(error.to_string().contains("format version 2"), "{error}");
+    }
 }
