@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 use tailwater_client::Record;
+use tailwater_client::stored_format::{StoredFormat, record_version};
 use tailwater_fleet::Incidents;
 use uuid::Uuid;
 
@@ -30,6 +31,7 @@ pub(crate) const DELTAS_MAX: u32 = 64;
 const PARTITIONS_MAX: usize = 512;
 const RECENT_INCIDENTS_MAX: usize = 5;
 const SNAPSHOT_KEY: &str = "snapshot";
+const FORMAT: StoredFormat = StoredFormat::new("the site's checkpoint", 1);
 
 /// The offset and the hash of a forwarded record. If the local log still has this record, the log
 /// is taken to be unchanged up to this offset.
@@ -209,6 +211,8 @@ impl Checkpoint {
 
     /// Applies the next record of the positions topic. `state` stays `None` until a snapshot.
     pub(crate) fn replay(state: &mut Option<Self>, record: &Record) -> Result<()> {
+        FORMAT.check(record_version(record))?;
+
         let invalid = |error: serde_json::Error| {
             EdgeError::InvalidCheckpoint(format!("offset {}: {error}", record.offset))
         };
@@ -227,6 +231,8 @@ impl Checkpoint {
 
 #[cfg(test)]
 mod tests {
+    use tailwater_client::stored_format::with_version;
+
     use super::*;
 
     #[test]
@@ -280,5 +286,12 @@ mod tests {
                 .is_ok()
         });
         assert_eq!(added.count(), PARTITIONS_MAX);
+    }
+
+    #[test]
+    fn checkpoint_of_a_newer_format_is_rejected() {
+        let newer = with_version(Checkpoint::default().snapshot(), 2);
+        let error = Checkpoint::replay(&mut None, &newer).unwrap_err();
+        assert!(matches!(error, EdgeError::NewerFormat(_)), "{error}");
     }
 }

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tailwater_client::stored_format::{NewerFormat, StoredFormat, json_version};
 use tailwater_client::{Client, OffsetLookup, OffsetQuery, Tokio};
 use tailwater_fleet::{EdgeSettings, RevisedConfig, SiteFile, read_config};
 use tailwater_security::Operation;
@@ -31,6 +32,7 @@ use crate::error::{EdgeError, Result};
 use crate::site::{Activity, RetrySchedule, Site, connect, describe};
 
 const STATE_FILE: &str = "site.json";
+const STATE_FORMAT: StoredFormat = StoredFormat::new("the edge site's file site.json", 1);
 /// The longest delay before a file that failed is tried again. The cause may have been temporary.
 const RETRY_DELAY_MAX: Duration = Duration::from_hours(1);
 /// The interval between attempts to fetch the first file.
@@ -60,6 +62,13 @@ struct StoredState {
     undo: Option<Sections>,
 }
 
+impl StoredState {
+    fn decode(json: &[u8]) -> Result<Self> {
+        STATE_FORMAT.check(json_version(json))?;
+        Ok(serde_json::from_slice(json).map_err(io::Error::other)?)
+    }
+}
+
 pub(crate) struct Configurator {
     site: Arc<Site>,
     command: ApplyCommand,
@@ -75,12 +84,16 @@ pub(crate) struct Configurator {
 
 impl Configurator {
     /// Puts the stored file into effect. If it is unreadable, the site waits for the upstream
-    /// cluster's copy.
-    pub(crate) fn open(site: Arc<Site>, command: ApplyCommand, directory: PathBuf) -> Self {
+    /// cluster's copy. Fails if the file has a newer format, because that copy would overwrite it.
+    pub(crate) fn open(
+        site: Arc<Site>,
+        command: ApplyCommand,
+        directory: PathBuf,
+    ) -> Result<Self, NewerFormat> {
         let load = || -> Result<(StoredState, SiteFile)> {
             let stored: StoredState = match fs::read(directory.join(STATE_FILE)) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => StoredState::default(),
-                bytes => serde_json::from_slice(&bytes?).map_err(io::Error::other)?,
+                bytes => StoredState::decode(&bytes?)?,
             };
             let file = SiteFile::parse(
                 stored
@@ -90,7 +103,10 @@ impl Configurator {
             )?;
             Ok((stored, file))
         };
-        let loaded = load().map_err(|error| format!("cannot read {STATE_FILE}: {error}"));
+        let loaded = match load() {
+            Err(EdgeError::NewerFormat(error)) => return Err(error),
+            loaded => loaded.map_err(|error| format!("cannot read {STATE_FILE}: {error}")),
+        };
         let (stored, file) = site.report(Activity::Apply, loaded).unwrap_or_default();
 
         let this = Self {
@@ -104,7 +120,7 @@ impl Configurator {
             retry: RetrySchedule::default(),
         };
         this.publish();
-        this
+        Ok(this)
     }
 
     /// Keeps the site at the wanted revision, for ever.
@@ -323,5 +339,18 @@ impl Configurator {
         })?;
         self.stored = state;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn state_file_of_a_newer_format_is_rejected() {
+        assert!(StoredState::decode(br#"{"current": null, "undo": null}"#).is_ok());
+
+        let newer = StoredState::decode(br#"{"format_version": 2}"#);
+        assert!(matches!(newer, Err(EdgeError::NewerFormat(_))));
     }
 }

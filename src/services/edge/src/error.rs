@@ -1,5 +1,6 @@
 //! The errors of the edge service. All are retried, and are shown in the site's status meanwhile.
 
+use tailwater_client::stored_format::NewerFormat;
 use tailwater_client::{Error, ErrorCode};
 use tailwater_fleet::FleetError;
 
@@ -14,6 +15,8 @@ pub(crate) enum EdgeError {
     Rejected(Box<Error>),
     #[error(transparent)]
     Fleet(#[from] FleetError),
+    #[error(transparent)]
+    NewerFormat(#[from] NewerFormat),
     #[error(transparent)]
     Io(#[from] std::io::Error),
     #[error(transparent)]

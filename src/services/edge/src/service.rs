@@ -179,7 +179,8 @@ impl Service for EdgeService {
 
             // Load the stored site file before the other tasks start, so that they begin with its
             // settings even if the upstream cluster is unreachable.
-            let configurator = Configurator::open(Arc::clone(&site), command, paths.directory);
+            let configurator = Configurator::open(Arc::clone(&site), command, paths.directory)
+                .map_err(io::Error::other)?;
 
             // The tasks end only if they panic.
             tokio::select! {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tailwater_client::stored_format::{StoredFormat, record_version};
 use tailwater_client::{
     Client, Error, ErrorCode, OffsetLookup, OffsetQuery, Record, Runtime, now_ms,
 };
@@ -24,6 +25,7 @@ use crate::{FleetError, Labels, Result, SiteName, format_labels, read_config};
 /// latency and clocks.
 const MISSED_HEARTBEATS: u128 = 3;
 const ALLOWANCE_MS: u128 = 5000;
+const FORMAT: StoredFormat = StoredFormat::new("the site's configuration or status", 1);
 
 /// The last record of a site's status topic. The site writes it, so nothing in it is trusted.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
@@ -259,9 +261,16 @@ pub(crate) async fn read_at<R: Runtime, T: DeserializeOwned>(
 ) -> Result<(Record, T)> {
     let mut records = client.records_at(topic, 0, &[offset], 1).await?.records;
     let record = records.pop().unwrap_or_default();
-    let parsed = serde_json::from_slice(record.value.as_deref().unwrap_or_default())
-        .map_err(|_| unreadable(topic, &format!("offset {offset} has no valid record")))?;
+    let parsed = parse_record(topic, offset, &record)?;
     Ok((record, parsed))
+}
+
+fn parse_record<T: DeserializeOwned>(topic: &str, offset: i64, record: &Record) -> Result<T> {
+    FORMAT
+        .check(record_version(record))
+        .map_err(|error| unreadable(topic, &error.to_string()))?;
+    serde_json::from_slice(record.value.as_deref().unwrap_or_default())
+        .map_err(|_| unreadable(topic, &format!("offset {offset} has no valid record")))
 }
 
 fn unreadable(topic: &str, reason: &str) -> FleetError {
@@ -383,4 +392,20 @@ pub async fn select_sites<R: Runtime>(
         )));
     }
     Ok(names)
+}
+
+#[cfg(test)]
+mod tests {
+    use tailwater_client::stored_format::with_version;
+
+    use super::*;
+
+    #[test]
+    fn record_of_a_newer_format_is_rejected() {
+        let record = Record::new(serde_json::to_vec(&SiteStatus::default()).unwrap());
+        assert!(parse_record::<SiteStatus>("status", 0, &record).is_ok());
+
+        let error = parse_record::<SiteStatus>("status", 0, &with_version(record, 2)).unwrap_err();
+        assert!(error.to_string().contains("format version 2"), "{error}");
+    }
 }

@@ -1,6 +1,7 @@
 //! The gateway's errors. The text of an error is sent as a RESP error, whose first word is the code
 //! that clients check.
 
+use tailwater_client::stored_format::NewerFormat;
 use tailwater_client::{Error, ErrorCode, Undecodable};
 use tailwater_feed::FeedError;
 use tailwater_service::ServiceError;
@@ -56,10 +57,11 @@ pub(crate) enum RedisError {
     GroupsFull(usize),
     #[error(
         "ERR the consumer groups in topic {topic} cannot be loaded, because offset {offset} is \
-         missing or has an unknown format: upgrade the gateway, or delete that topic and create \
-         the groups again"
+         missing or malformed: delete that topic and create the groups again"
     )]
     DamagedGroups { topic: String, offset: i64 },
+    #[error("ERR the consumer groups in topic {topic} cannot be loaded: {reason}")]
+    NewerGroups { topic: String, reason: NewerFormat },
     #[error("TRYAGAIN other clients are changing the stream, or have a transaction open on it")]
     Contended,
     #[error("ERR no route in --services-routes matches '{0}'")]

@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Buf, BufMut};
 use tailwater_client::Record;
-use tailwater_feed::api::error::{ApiError, LIMIT_REACHED};
+use tailwater_client::stored_format::StoredFormat;
+use tailwater_feed::api::error::{ApiError, LIMIT_REACHED, REJECTED};
 use tailwater_service::{Priority, Quota, QuotaPermit};
 
 use crate::produce::Written;
@@ -24,6 +25,7 @@ pub(super) const RETENTION_MS: i64 = 17 * 60 * 1000;
 /// The approximate memory for a marker, without its offsets.
 const MARKER_BYTES: usize = 112;
 const FORMAT_VERSION: u8 = 1;
+const FORMAT: StoredFormat = StoredFormat::new("a stored idempotency key", FORMAT_VERSION as u32);
 /// The size of a record's partition and offset in a marker's value.
 const PLACE_BYTES: usize = size_of::<i32>() + size_of::<i64>();
 
@@ -54,6 +56,15 @@ impl Marker {
             timestamp: self.time_ms,
             ..Record::new(value).with_key(key.to_vec())
         }
+    }
+
+    /// Fails if a record has a newer format. Ignoring that marker could write a request twice.
+    pub(super) fn check_format(record: &Record) -> Result<(), ApiError> {
+        let value = record.value.as_deref().unwrap_or_default();
+        let version = value.first().copied().unwrap_or(FORMAT_VERSION);
+        FORMAT
+            .check(version.into())
+            .map_err(|error| ApiError::new(REJECTED, error.to_string()))
     }
 
     /// Returns the key and the marker in a record, or `None` if the record is not a marker.

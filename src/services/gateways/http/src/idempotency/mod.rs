@@ -24,7 +24,7 @@ use std::time::Duration;
 use ring::digest::{Context, SHA256};
 use tailwater_feed::Outgoing;
 use tailwater_feed::api::error::{ApiError, UNAVAILABLE};
-use tailwater_security::{escape_user, owned_name};
+use tailwater_security::owned_name;
 use tailwater_service::{
     Caller, MemoryReservation, Quota, StateKind, lock, reserve_memory, token_subject,
 };
@@ -231,11 +231,6 @@ pub(crate) fn digest<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> Digest {
 /// Returns the name of a user's marker topic.
 fn marker_topic(user: &str) -> String {
     owned_name("_tailwater_idempotency", user)
-}
-
-/// Returns the name that older builds gave a user's marker topic, which wildcard ACLs cover.
-fn unprotected_marker_topic(user: &str) -> String {
-    format!("_http_idempotency.{}", escape_user(user))
 }
 
 #[cfg(test)]

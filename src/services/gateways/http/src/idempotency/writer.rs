@@ -31,7 +31,7 @@ use tailwater_service::Caller;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::index::{Decision, Digest, Marker, MarkerIndex, RETENTION_MS};
-use super::{KeyedRequest, Outcome, PARTITIONS, marker_topic, timed_out, unprotected_marker_topic};
+use super::{KeyedRequest, Outcome, PARTITIONS, marker_topic, timed_out};
 use crate::metrics::Metrics;
 use crate::produce::Written;
 
@@ -307,7 +307,12 @@ impl Writer {
         consumer.assign(&self.topic, self.partition, scan.offset);
         while scan.offset < end {
             for fetched in consumer.poll(Duration::from_millis(100)).await? {
-                for (key, marker) in fetched.records.iter().filter_map(Marker::from_record) {
+                for record in &fetched.records {
+                    Marker::check_format(record)?;
+                    let Some((key, marker)) = Marker::from_record(record) else {
+                        continue;
+                    };
+
                     if key == scan.key {
                         scan.found = Some(marker.clone());
                     }
@@ -325,29 +330,10 @@ impl Writer {
         Ok(())
     }
 
-    /// Fails if the user has a marker topic of an older build. Its markers cannot be trusted, and
-    /// ignoring them could write a retried request twice.
-    async fn check_no_older_markers(&self, client: &mut Client<Tokio>) -> Result<(), ApiError> {
-        let older = unprotected_marker_topic(self.caller.name());
-        let cluster = client.describe(Some(&[&older])).await?;
-        let found = cluster.topics.get(older.as_str());
-        if found.is_some_and(|topic| topic.error == 0) {
-            let message = format!(
-                "topic {older} has the idempotency keys of an older version: 15 minutes after its \
-                 last record, delete it or create {} with {PARTITIONS} partitions",
-                self.topic
-            );
-            return Err(ApiError::new(REJECTED, message));
-        }
-        Ok(())
-    }
-
     /// Returns the marker topic, and creates it if it is missing.
     async fn ensure_topic(&self, client: &mut Client<Tokio>) -> Result<Arc<Topic>, ApiError> {
         let topic = match describe(client, &self.topic).await {
             Err(error) if error.error_code == UNKNOWN_TOPIC => {
-                Box::pin(self.check_no_older_markers(client)).await?;
-
                 let configs = [
                     ("cleanup.policy", "delete"),
                     ("retention.ms", "3600000"),

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tailwater_client::Record;
+use tailwater_client::stored_format::StoredFormat;
 
 use super::STATE_TOPIC;
 use crate::error::{MqttError, Result};
@@ -19,6 +20,7 @@ use crate::message::Message;
 use crate::session::{Location, Offsets, Session};
 
 const VERSION: u8 = 2;
+const FORMAT: StoredFormat = StoredFormat::new("the MQTT state", VERSION as u32);
 /// The header of a claim by which an administrator deletes a session.
 pub(super) const DELETION_HEADER: &str = "deletion";
 
@@ -136,13 +138,32 @@ fn encode(value: &impl Serialize) -> Bytes {
     bytes.into()
 }
 
+/// Fails if a key or value has a newer format.
+pub(super) fn check_format(bytes: &[u8]) -> Result<()> {
+    let version = bytes.first().copied().unwrap_or(VERSION);
+    FORMAT.check(version.into()).map_err(MqttError::unavailable)
+}
+
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
+    check_format(bytes)?;
+
     let decoded = bytes
         .strip_prefix(&[VERSION])
         .and_then(|cbor| ciborium::from_reader(cbor).ok());
-    decoded.ok_or_else(|| {
-        MqttError::unavailable(format!(
-            "{STATE_TOPIC} has a record of a newer version or another program"
-        ))
-    })
+    decoded.ok_or_else(|| MqttError::unavailable(format!("{STATE_TOPIC} has a malformed record")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn state_of_a_newer_format_is_rejected() {
+        let mut bytes = encode(&7_u32).to_vec();
+        assert_eq!(decode::<u32>(&bytes), Ok(7));
+
+        bytes[0] = VERSION + 1;
+        let error = decode::<u32>(&bytes).unwrap_err();
+        assert!(error.to_string().contains("format version 3"), "{error}");
+    }
 }

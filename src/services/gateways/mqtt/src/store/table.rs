@@ -18,7 +18,9 @@ use tailwater_client::Record;
 
 use super::budget::{Part, Reservation, SessionSize, StateMemory};
 use super::queues::Queues;
-use super::record::{DELETION_HEADER, InstanceId, Retained, Share, StateKey, decode, share_name};
+use super::record::{
+    DELETION_HEADER, InstanceId, Retained, Share, StateKey, check_format, decode, share_name,
+};
 use crate::error::{MqttError, Result};
 use crate::message::Message;
 use crate::session::Session;
@@ -181,6 +183,7 @@ impl StateTable {
                 self.apply_share(&name, value.map(decode).transpose()?, now_ms)
             }
             StateKey::Index(topic, number) => {
+                check_format(value.unwrap_or_default())?;
                 self.queues
                     .apply_part(topic, number, record.offset, record.value);
             }

@@ -136,6 +136,13 @@ impl Replica {
 }
 
 fn decode(log: &Snapshot<'_>, entry: &StoredEntry) -> Result<LogRecord> {
+    if let Ok(record) = &entry.record {
+        LogRecord::check_format(record).map_err(|reason| RedisError::NewerGroups {
+            topic: log.topic.name.to_string(),
+            reason,
+        })?;
+    }
+
     let decoded = entry.record.as_ref().ok().and_then(LogRecord::decode);
     decoded.ok_or_else(|| damaged(log, entry.offset))
 }

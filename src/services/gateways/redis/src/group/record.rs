@@ -8,11 +8,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use tailwater_client::stored_format::{NewerFormat, StoredFormat};
 use tailwater_client::{Record, now_ms};
 
 use super::operation::Update;
 use super::state::State;
 
+const FORMAT: StoredFormat = StoredFormat::new("the groups' log", 1);
 const UPDATE_KEY: &str = "1 update";
 const SNAPSHOT_KEY_PREFIX: &str = "1 snapshot ";
 const CHUNK_BYTES: usize = 512 << 10;
@@ -32,6 +34,18 @@ pub(super) struct Chunk {
 }
 
 impl LogRecord {
+    /// Fails if a record has a newer format.
+    pub(super) fn check_format(record: &Record) -> Result<(), NewerFormat> {
+        let key = String::from_utf8_lossy(record.key.as_deref().unwrap_or_default());
+        match key
+            .split_once(' ')
+            .map(|(version, _)| version.parse::<u32>())
+        {
+            Some(Ok(version)) => FORMAT.check(version),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns `None` for a record that is malformed or has another version.
     pub(super) fn decode(record: &Record) -> Option<Self> {
         let key = str::from_utf8(record.key.as_deref()?).ok()?;

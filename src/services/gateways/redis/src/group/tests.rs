@@ -169,3 +169,12 @@ fn snapshot_is_found_among_incomplete_and_outdated_ones() {
     );
     assert!(State::decode(&complete[0].json).unwrap() == state);
 }
+
+#[test]
+fn record_of_a_newer_format_is_rejected() {
+    let current = encode_snapshot(&State::default(), 0).remove(0);
+    assert!(LogRecord::check_format(&current).is_ok());
+
+    let error = LogRecord::check_format(&current.with_key("2 update")).unwrap_err();
+    assert!(error.to_string().contains("format version 2"), "{error}");
+}

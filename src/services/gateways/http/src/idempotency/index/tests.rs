@@ -144,3 +144,12 @@ fn fetched_marker_that_does_not_fit_is_an_error() {
     assert!(index.insert_fetched([1; 16], marker(0), 0).is_ok());
     assert!(index.insert_fetched([2; 16], marker(0), 0).is_err());
 }
+
+#[test]
+fn marker_of_a_newer_format_is_rejected() {
+    assert_eq!(Marker::check_format(&marker(9).to_record(&[1; 16])), Ok(()));
+
+    let newer = Record::new(vec![FORMAT_VERSION + 1]);
+    let error = Marker::check_format(&newer).expect_err("the format is newer");
+    assert!(error.message.contains("format version 2"), "{error}");
+}
