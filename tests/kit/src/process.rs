@@ -1,51 +1,40 @@
 //! Runs the broker binary on a free port for a test or benchmark, and kills it on drop.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read};
 use std::net::{SocketAddr, TcpStream};
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::Once;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-/// Returns the binary under test: `BROKER_BIN`, or the one built alongside the calling program.
+/// Returns the binary under test: `BROKER_BIN`, or the one that Cargo builds.
 pub fn binary() -> PathBuf {
-    if let Some(given) = std::env::var_os("BROKER_BIN") {
-        return PathBuf::from(given);
-    }
-    // Cargo builds a binary only for the tests of its own package. Those of other packages would
-    // find an outdated one, or none.
-    static BUILD: Once = Once::new();
-    if std::env::var("CARGO_PKG_NAME").is_ok_and(|package| package == "tailwater-rdkafka") {
-        BUILD.call_once(build_binary);
-    }
-    beside("tailwater")
+    // Cargo builds the binary, and sets the second variable, only for the tests of its own package.
+    static BUILT: LazyLock<PathBuf> = LazyLock::new(build_binary);
+    std::env::var_os("BROKER_BIN")
+        .or_else(|| std::env::var_os("CARGO_BIN_EXE_tailwater"))
+        .map_or_else(|| BUILT.clone(), PathBuf::from)
 }
 
-/// Builds the binary with the profile of the running test.
-fn build_binary() {
-    let mut cargo = Command::new(env!("CARGO"));
-    cargo.args(["build", "--quiet", "--package=tailwater"]);
+/// Builds the binary with the profile of the running program, and returns the path that Cargo
+/// reports.
+fn build_binary() -> PathBuf {
+    let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../cargo-bin"));
+    script.args(["tailwater", "--package=tailwater"]);
     if !cfg!(debug_assertions) {
-        cargo.arg("--release");
+        script.arg("--release");
     }
-    let status = cargo.status().expect("Cargo starts");
-    assert!(status.success(), "building the broker failed");
-}
 
-/// Returns the path of `name` in the running program's build directory. Tests and benches are one
-/// level deeper, in `deps`.
-fn beside(name: &str) -> PathBuf {
-    let mut dir = std::env::current_exe().expect("the current executable has a path");
-    dir.pop();
-    if dir.ends_with("deps") {
-        dir.pop();
-    }
-    dir.join(name)
+    let built = script.stderr(Stdio::inherit()).output();
+    let built = built.expect("tests/cargo-bin starts");
+    assert!(built.status.success(), "building the broker failed");
+    OsStr::from_bytes(built.stdout.trim_ascii_end()).into()
 }
 
 /// Timeout for waits in tests. Reaching it means that the broker has stopped responding.
@@ -53,7 +42,8 @@ pub const DEADLINE: Duration = Duration::from_secs(60);
 
 /// Creates a temporary directory on the same disk as the build.
 pub fn scratch() -> TempDir {
-    let parent = beside("scratch");
+    let program = std::env::current_exe().expect("the running program has a path");
+    let parent = program.with_file_name("scratch");
     fs::create_dir_all(&parent).expect("the scratch parent directory is created");
     tempfile::tempdir_in(parent).expect("a scratch directory")
 }

@@ -402,14 +402,6 @@ fn recovered(summary: &str) -> Result<Recovery, Failure> {
     Ok(recovery)
 }
 
-/// Returns the broker binary: `$BROKER_BIN`, or the workspace's dev build.
-pub(crate) fn binary() -> PathBuf {
-    match std::env::var_os("BROKER_BIN") {
-        Some(path) => PathBuf::from(path),
-        None => Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/debug/tailwater"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -183,7 +183,7 @@ fn run(what: &Scenario) -> Result<u64, Failure> {
 
 fn setup(common: &Common, scratch: &Path, staging: &Path) -> BrokerSetup {
     BrokerSetup {
-        binary: broker::binary(),
+        binary: tailwater_kit::binary(),
         data: scratch.join("data"),
         address: SocketAddr::from(([127, 0, 0, 1], common.port)),
         admin_address: SocketAddr::from(([127, 0, 0, 1], common.port + 1)),
