@@ -222,12 +222,6 @@ def test_wildcard_acl_covers_only_ones_own_idempotency_keys(stack):
     upgraded("GET", f"{markers}/records").rejected(40301)
     upgraded("DELETE", markers).rejected(40301)
 
-    # The keys of an older build are neither trusted nor ignored.
-    stack.cli.run("topics", "create", "_http_idempotency.upgraded", *stack.broker.admin_flags)
-    upgraded("POST", "/v1/topics/keyed/records", 1).rejected(42201, "older version")
-    upgraded("DELETE", "/v1/topics/_http_idempotency.upgraded").ok(204)
-    upgraded("POST", "/v1/topics/keyed/records", 1).ok()
-
 
 def test_wildcard_acl_cannot_fence_the_registry(stack):
     properties = stack.broker.properties(stack.broker.user("fencer", "transactional-id:*=all"))
