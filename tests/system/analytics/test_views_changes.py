@@ -14,7 +14,7 @@ from confluent_kafka.schema_registry import SchemaRegistryClient
 from confluent_kafka.schema_registry.avro import AvroDeserializer
 from confluent_kafka.serialization import MessageField, SerializationContext
 
-from system.analytics.processors import signal_workers
+from system.analytics.processors import signal_workers, table
 from system.analytics.test_views_differential import canonical
 
 pytestmark = pytest.mark.brokers("standalone")
@@ -373,3 +373,62 @@ def test_replacement_keeps_the_windows_that_the_clock_has_closed(broker, cli, vi
     cli.run("views", "alter", name, "--sql", f"SELECT sum(x + 1) {windows}")
     cli.run("views", "status", name, "--wait")
     assert views.rows(name) == [[4]]
+
+
+def edit_ledger(broker, cli, views, name, *replacements):
+    """Makes a view's state look as if another build had written it, by replacing bytes in its CBOR ledger."""
+    views.caught_up(name)
+    cli.run("views", "pause", name)
+    views.wait(name, lambda status: status["state"] == "paused")
+
+    [topic] = [topic for topic in broker.admin.list_topics().topics if topic.startswith(f"_tailwater-state-{name}..")]
+    entry = [message for message in broker.consume(topic) if message.key().endswith(b"\0versions")][-1]
+    ledger = entry.value()
+    for old, new in replacements:
+        assert old in ledger
+        ledger = ledger.replace(old, new)
+    broker.produce(topic, [(entry.key(), ledger)])
+    cli.run("views", "resume", name)
+
+
+# A stored plan with another operator, and one with neither a description nor a matching digest.
+OTHER_OPERATOR = [(b"Aggregate 1", b"Aggregato 1")]
+ONLY_OTHER_DIGEST = [(b"ioperators", b"iunknown_1"), (b"flayout", b"fdigest")]
+
+
+@pytest.mark.parametrize("replacements", [OTHER_OPERATOR, ONLY_OTHER_DIGEST])
+def test_state_of_another_planner_is_rebuilt_from_the_input(broker, cli, views, replacements):
+    broker.produce(topic := broker.topic(), [{"g": "a", "x": 10}, {"g": "b", "x": 5}])
+    name = views.create(sql=f"SELECT g, sum(x) FROM {topic} GROUP BY g")
+    edit_ledger(broker, cli, views, name, *replacements)
+
+    broker.produce(topic, [{"g": "a", "x": 1}])
+    assert sorted(views.rows(name)) == [["a", 11], ["b", 5]]
+    assert lookup(views, name, "b")[0]["sum"] == 5
+    assert [json.loads(row.value())["g"] for row in broker.consume(name)].count("b") == 1
+
+
+def test_state_of_another_planner_is_not_rebuilt_unasked_from_part_of_the_input(broker, cli, views):
+    broker.produce(topic := broker.topic(), [{"g": "a", "x": 10}, {"g": "b", "x": 5}])
+    name = views.create(sql=f"SELECT g, sum(x) FROM {topic} GROUP BY g")
+    views.caught_up(name)
+    broker.delete_records(topic, 1)
+    edit_ledger(broker, cli, views, name, *OTHER_OPERATOR)
+
+    views.wait_for_state(name, "failed", "--skip-deleted")
+    assert sorted(table(broker, name)) == [["a", 10], ["b", 5]]
+
+    cli.run("views", "resume", name, "--skip-deleted")
+    broker.produce(topic, [{"g": "b", "x": 1}])
+    assert views.rows(name) == [["b", 6]]
+
+
+def test_state_is_kept_if_only_the_planners_spelling_differs(broker, cli, views):
+    broker.produce(topic := broker.topic(), [{"g": "a", "x": 10}])
+    name = views.create(sql=f"SELECT g, sum(x) FROM {topic} GROUP BY g")
+    views.caught_up(name)
+    broker.delete_records(topic, 1)
+    edit_ledger(broker, cli, views, name, (b"flayout", b"fdigest"), (b"Result 1", b"Filter 1"))
+
+    broker.produce(topic, [{"g": "a", "x": 1}])
+    assert views.rows(name) == [["a", 11]]

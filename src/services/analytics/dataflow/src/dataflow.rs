@@ -23,6 +23,7 @@ use crate::event_time::{EventTime, TimeOrigin};
 use crate::node::Node;
 use crate::operators::{Clock, KeySpace, Step};
 use crate::progress::{NodeProgress, Progress};
+use crate::stored_layout::ColumnLineage;
 use crate::watermark::{Conditions, InputProgress};
 use crate::{Changes, DataflowError, PartitionId, Result, StateStore, TopicRoles, WatermarkPolicy};
 
@@ -84,6 +85,7 @@ enum Cause<'a> {
 pub struct Dataflow {
     /// In postfix order.
     pub(crate) nodes: Vec<Node>,
+    pub(crate) lineage: ColumnLineage,
     /// The topic that each scan reads, as indexes of `nodes` and of `inputs`.
     pub(crate) scanned_topics: BTreeMap<usize, usize>,
     /// The event times on which the operators' watermarks depend.

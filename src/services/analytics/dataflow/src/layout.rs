@@ -67,7 +67,7 @@ impl Node {
     }
 
     /// Describes the operator and its state, without its types.
-    fn shape(&self) -> String {
+    pub(crate) fn shape(&self) -> String {
         let has_watermark = self.watermark.is_some();
         let mut shape = format!("{} {} {has_watermark}", self.name, self.input_count);
         for state in &self.state {
@@ -78,7 +78,8 @@ impl Node {
 }
 
 impl Dataflow {
-    /// Describes the stored state. That of a dataflow with another description must not be used.
+    /// Describes the operators in the planner's terms, to compare two plans of one build. Release
+    /// 0.1.0 stored a digest of this text instead of a [`StoredLayout`](crate::StoredLayout).
     #[must_use]
     pub fn layout(&self) -> String {
         format!("{:?} {}", self.key, self.layout_of(&self.nodes))
@@ -98,7 +99,7 @@ impl Dataflow {
     }
 
     /// Returns the operators below the tail.
-    fn body(&self) -> &[Node] {
+    pub(crate) fn body(&self) -> &[Node] {
         let last = self.nodes.iter().rposition(Node::is_stateful);
         &self.nodes[..last.map_or(0, |index| index + 1)]
     }

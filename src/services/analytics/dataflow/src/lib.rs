@@ -41,6 +41,7 @@ mod node;
 mod operators;
 mod progress;
 mod store;
+mod stored_layout;
 mod temporal_join;
 #[cfg(test)]
 mod testing;
@@ -56,5 +57,6 @@ pub use error::{DataflowError, Result};
 pub use layout::keeps_bytes;
 pub use operators::failed_rows::failed_rows;
 pub use store::{Namespace, StateReader, StateSnapshot, StateStore};
+pub use stored_layout::StoredLayout;
 pub use temporal_join::{AsOfTimes, TemporalJoin, Version};
 pub use watermark::{InputProgress, PartitionId, WatermarkPolicy};

@@ -41,6 +41,7 @@ use crate::encoding::KeyExprs;
 use crate::event_time::EventTime;
 use crate::explain::StateBound;
 use crate::node::Node;
+use crate::stored_layout::ColumnLineage;
 use crate::{Dataflow, Result, TemporalJoin};
 
 const NODES_MAX: usize = 500;
@@ -99,6 +100,7 @@ impl Dataflow {
             context,
             dataflow: Self {
                 roles: TopicRoles::of(plan, context),
+                lineage: ColumnLineage::of(plan)?,
                 budget: BUDGET_MAX,
                 budget_max: BUDGET_MAX,
                 ..Self::default()

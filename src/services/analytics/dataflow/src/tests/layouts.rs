@@ -71,3 +71,55 @@ fn another_tail_replays_the_groups_of_an_aggregate() {
     });
     assert_eq!(weights, [1; 4]);
 }
+
+/// Returns whether the plan of `new_sql` accepts the state that the plan of `old_sql` has written.
+/// The two queries stand for what two versions of the planner make of one query.
+fn accepts_state(old_sql: &str, new_sql: &str) -> bool {
+    let old = build("bigint", old_sql);
+    let new = build("bigint", new_sql).dataflow;
+    assert_ne!(old.dataflow.layout(), new.layout(), "{new_sql}");
+    new.can_start_with(&old.dataflow.stored_layout(), &old.store)
+        .unwrap()
+}
+
+#[test]
+fn state_survives_other_column_names_and_another_tail() {
+    let old_sql = "SELECT g, count(*), sum(x * 2), max(x) FROM t GROUP BY g";
+    let new_sql = "SELECT g, count(1), sum(u.x * 2), max(u.x) FROM t u GROUP BY g";
+    assert!(accepts_state(old_sql, new_sql));
+
+    let mut old = build("bigint", old_sql);
+    let mut new = build("bigint", new_sql);
+    for view in [&mut old, &mut new] {
+        view.insert("t", &["1,a,10,0", "2,a,-3,0", "3,b,10,0"]);
+        view.advance();
+    }
+    new.store = old.store;
+    new.restart();
+
+    new.insert("t", &["4,a,7,0"]);
+    new.delete("t", "1");
+    new.assert_matches_batch();
+}
+
+#[test]
+fn state_is_rejected_if_columns_of_one_type_mean_something_else() {
+    let old_sql = "SELECT g, sum(x), sum(id) FROM t GROUP BY g";
+    for new_sql in [
+        "SELECT g, sum(id), sum(x) FROM t GROUP BY g",
+        "SELECT g, sum(x * 2), sum(id) FROM t GROUP BY g",
+        "SELECT g, sum(x), sum(id) FROM t WHERE x > 0 GROUP BY g",
+    ] {
+        assert!(!accepts_state(old_sql, new_sql), "{new_sql}");
+    }
+}
+
+/// If this fails after an update of DataFusion, released views would have to read their input
+/// again. Make the description ignore the difference.
+#[test]
+fn stored_layout_does_not_change() {
+    let sql = "SELECT l.g, count(*), sum(l.x * 2), min(r.ts) FROM t l JOIN t r ON l.x = r.id \
+               GROUP BY l.g";
+    let layout = build("bigint", sql).dataflow.stored_layout();
+    assert_eq!(format!("{layout:?}"), "GOLDEN");
+}

@@ -16,6 +16,7 @@ use datafusion::arrow::ipc::root_as_schema;
 use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::{ViewFormat, ViewSpec};
 use tailwater_client::Record;
+use tailwater_client::stored_format::{StoredFormat, json_version};
 use tailwater_dataflow::{Dataflow, TopicRoles};
 use tailwater_schema::{RegistryClient, ValueType};
 use tailwater_table::{TableSchema, TopicTypes};
@@ -30,6 +31,7 @@ use crate::query::QueryContext;
 use crate::streaming::emit;
 use crate::tables::TopicTable;
 
+const FORMAT: StoredFormat = StoredFormat::new("the view's plan", 1);
 /// The size limit of a plan, which must fit into a record of the jobs topic.
 const PLAN_BYTES_MAX: usize = 512 << 10;
 const EXPIRY_RANGE_MS: RangeInclusive<u64> = 1000..=100 * 366 * 86_400_000;
@@ -147,6 +149,14 @@ impl StoredTable {
             &row_type(self)?,
             is_null_text,
         ))
+    }
+
+    /// Returns whether a view with this result stores and writes its rows as it did with `old`.
+    pub(super) fn has_rows_of(&self, old: &Self) -> QueryResult<bool> {
+        Ok(self.is_append_only == old.is_append_only
+            && self.closing_column == old.closing_column
+            && self.columns()?.arrow().fields().len() == old.columns()?.arrow().fields().len()
+            && self.reads_rows_of(old)?)
     }
 
     /// Returns whether the records that a query has read from the table `old` still count, as far as
@@ -422,11 +432,11 @@ impl ViewPlan {
     }
 
     pub(super) fn parse(json: &str) -> QueryResult<Self> {
+        FORMAT
+            .check(json_version(json.as_bytes()))
+            .map_err(|error| ErrorKind::Unsupported.error(error))?;
         serde_json::from_str(json).map_err(|error| {
-            ErrorKind::Internal.error(format!(
-                "cannot read the view's plan, which another build has written ({error}); delete \
-                 the view and create it again"
-            ))
+            ErrorKind::Internal.error(format!("the view's plan is corrupt: {error}"))
         })
     }
 }

@@ -63,7 +63,7 @@ struct View {
 /// Creates the processor of a view's worker.
 ///
 /// # Errors
-/// The plan is from another build, or the state's directory cannot be used.
+/// The plan is from a newer release, or the state's directory cannot be used.
 pub fn open_view(context: &ProcessorContext) -> Result<Box<dyn Processor>, JobError> {
     let setup = &context.setup;
     let published = ViewPlan::parse(&setup.published_plan)?;

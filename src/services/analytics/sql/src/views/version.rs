@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use ring::digest::{SHA256, digest};
 use tailwater_analytics_api::ViewFormat;
 use tailwater_client::Record;
 use tailwater_dataflow::{DataflowError, StateReader, StateStore, failed_rows};
@@ -70,6 +69,9 @@ impl Environment {
 pub(super) struct Version {
     pub(super) definition: Definition,
     pub(super) query: ContinuousQuery,
+    /// Whether `query` understands the stored state. Otherwise the version must not start, and only
+    /// serves lookups until a successor has read the input again.
+    pub(super) is_state_usable: bool,
     name: String,
     rows: RowWriter,
     /// The records since the last commit, with their values in JSON.
@@ -78,13 +80,39 @@ pub(super) struct Version {
 }
 
 impl Version {
-    /// Compiles a version that has been stored.
-    pub(super) fn open(
+    /// Compiles a version that has no state yet.
+    pub(super) fn create(
         environment: &Environment,
         mut definition: Definition,
     ) -> Result<Self, JobError> {
         let query = environment.compile(&mut definition.plan)?;
+        definition.set_operators(&query.dataflow);
         Self::new(environment, definition, query)
+    }
+
+    /// Compiles a version that has been stored, possibly by a build with another planner.
+    pub(super) fn open(
+        environment: &Environment,
+        mut definition: Definition,
+        store: &mut StateStore,
+    ) -> Result<Self, JobError> {
+        let mut plan = definition.plan.clone();
+        let query = environment.compile(&mut plan)?;
+
+        // An unusable version keeps its stored plan, which describes the rows that it still serves.
+        let has_operators = definition.is_state_usable(&query.dataflow, store);
+        let is_state_usable = has_operators.map_err(failed)?
+            && plan.inputs == definition.plan.inputs
+            && plan.result.has_rows_of(&definition.plan.result)?;
+        if is_state_usable {
+            definition.plan = plan;
+            definition.set_operators(&query.dataflow);
+        }
+
+        Ok(Self {
+            is_state_usable,
+            ..Self::new(environment, definition, query)?
+        })
     }
 
     /// Creates a version from its compiled plan, and registers its Avro schema if it lacks an ID.
@@ -93,17 +121,6 @@ impl Version {
         mut definition: Definition,
         query: ContinuousQuery,
     ) -> Result<Self, JobError> {
-        // State is usable only with the operators that have written it.
-        let layout = digest(&SHA256, query.dataflow.layout().as_bytes());
-        let layout = *layout.as_ref().first_chunk().expect("SHA-256 has 32 bytes");
-        if *definition.layout.get_or_insert(layout) != layout {
-            return Err(JobError::Fatal(
-                "this build plans the query differently, and cannot use the view's state; delete \
-                 the view and create it again"
-                    .to_owned(),
-            ));
-        }
-
         let name = environment.context.setup.spec.name.clone();
         let mut encoder = None;
         if definition.plan.spec.format == ViewFormat::Avro {
@@ -124,6 +141,7 @@ impl Version {
             rows: RowWriter::new(&name, &definition.plan.result)?,
             records: Outputs::detached(vec![name.clone()]),
             avro: encoder,
+            is_state_usable: true,
             name,
             definition,
             query,

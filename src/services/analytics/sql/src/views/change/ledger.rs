@@ -2,13 +2,20 @@
 
 use std::collections::BTreeMap;
 
+use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
-use tailwater_dataflow::{Namespace, Result, StateStore};
+use tailwater_client::stored_format::StoredFormat;
+use tailwater_dataflow::{Dataflow, Namespace, Result, StateStore, StoredLayout};
+use tailwater_jobs::JobError;
 use tailwater_source::Offsets;
 
 use super::staging;
 use crate::views::ViewPlan;
+use crate::views::version::failed;
 
+/// The format of the ledger and of all other entries of the store. The ledger has it in the field
+/// `format_version`, which version 1 omits.
+const FORMAT: StoredFormat = StoredFormat::new("the view's state", 1);
 const LEDGER_KEY: &[u8] = b"versions";
 /// The namespaces that the versions of a view use in turn. The default one has the view's own
 /// entries, such as the ledger.
@@ -26,8 +33,16 @@ pub(in crate::views) struct Definition {
     pub(in crate::views) start: Positions,
     /// The registry's ID of the Avro schema of the version's rows.
     pub(in crate::views) schema_id: Option<i32>,
-    /// A hash of the operators. It detects state that another build has planned differently.
-    pub(in crate::views) layout: Option<[u8; 32]>,
+    /// The operators that have written the state, once the version has been compiled.
+    pub(in crate::views) operators: Option<StoredLayout>,
+    /// What release 0.1.0 stores instead of `operators`, and checks after a rollback: a digest of
+    /// [`Dataflow::layout`].
+    layout: Option<[u8; 32]>,
+}
+
+fn layout_digest(dataflow: &Dataflow) -> [u8; 32] {
+    let hash = digest(&SHA256, dataflow.layout().as_bytes());
+    *hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes")
 }
 
 impl Definition {
@@ -38,7 +53,28 @@ impl Definition {
             namespace: NAMESPACES[0],
             start,
             schema_id: None,
+            operators: None,
             layout: None,
+        }
+    }
+
+    /// Records that `dataflow` writes the state from now on.
+    pub(in crate::views) fn set_operators(&mut self, dataflow: &Dataflow) {
+        self.operators = Some(dataflow.stored_layout());
+        self.layout = Some(layout_digest(dataflow));
+    }
+
+    /// Returns whether `dataflow`, which this build has compiled from the plan, can use the state.
+    pub(in crate::views) fn is_state_usable(
+        &self,
+        dataflow: &Dataflow,
+        store: &mut StateStore,
+    ) -> Result<bool> {
+        match &self.operators {
+            Some(operators) => store.within(self.namespace, |store| {
+                dataflow.can_start_with(operators, store)
+            }),
+            None => Ok(self.layout == Some(layout_digest(dataflow))),
         }
     }
 
@@ -50,9 +86,12 @@ impl Definition {
         }
     }
 
-    /// Returns the namespace for a successor of this version.
-    pub(in crate::views) fn other_namespace(&self) -> Namespace {
-        NAMESPACES[usize::from(self.namespace == NAMESPACES[0])]
+    /// Returns a successor of this version, which has the other namespace.
+    pub(in crate::views) fn successor(&self, plan: ViewPlan, dataflow: &Dataflow) -> Self {
+        let mut successor = self.with_plan(plan);
+        successor.namespace = NAMESPACES[usize::from(self.namespace == NAMESPACES[0])];
+        successor.set_operators(dataflow);
+        successor
     }
 }
 
@@ -70,7 +109,7 @@ pub(in crate::views) enum Method {
 pub(in crate::views) enum Cause {
     /// A user has replaced the view's query or options.
     Replacement,
-    /// The current version cannot read its next record.
+    /// The current version cannot read its next record, or its own state.
     Drift,
 }
 
@@ -111,8 +150,17 @@ impl Ledger {
         }
     }
 
-    pub(in crate::views) fn load(store: &StateStore) -> Result<Option<Self>> {
-        store.load(LEDGER_KEY)
+    pub(in crate::views) fn load(
+        store: &StateStore,
+    ) -> std::result::Result<Option<Self>, JobError> {
+        #[derive(Deserialize)]
+        struct Versioned {
+            format_version: Option<u32>,
+        }
+
+        let stored: Option<Versioned> = store.load(LEDGER_KEY).map_err(failed)?;
+        FORMAT.check(stored.and_then(|ledger| ledger.format_version).unwrap_or(1))?;
+        store.load(LEDGER_KEY).map_err(failed)
     }
 
     pub(in crate::views) fn save(&self, store: &mut StateStore) -> Result<()> {

@@ -1,4 +1,5 @@
-//! Changes a running view, because its query was replaced or because its input needs wider types.
+//! Changes a running view, because its query was replaced, because its input needs wider types, or
+//! because a new release plans the query so differently that it cannot use the state.
 //!
 //! A view has one *current* version, which serves lookups and writes the view's topic. A change
 //! produces a new version in the cheapest of three ways:

@@ -20,12 +20,7 @@ pub(in crate::views) enum Planned {
     Successor(Box<Change>),
 }
 
-/// Returns a change to `plan`, which has been compiled, from the view's `current` version.
-fn successor(current: &Definition, plan: ViewPlan, method: Method, cause: Cause) -> Planned {
-    let successor = Definition {
-        namespace: current.other_namespace(),
-        ..current.with_plan(plan)
-    };
+fn change_to(successor: Definition, method: Method, cause: Cause) -> Planned {
     Planned::Successor(Box::new(Change {
         successor,
         method,
@@ -46,10 +41,9 @@ fn in_place(
         schema_id = None;
     }
 
-    let definition = Definition {
-        schema_id,
-        ..old.definition.with_plan(plan)
-    };
+    let mut definition = old.definition.with_plan(plan);
+    definition.schema_id = schema_id;
+    definition.set_operators(&query.dataflow);
     let version = Version::new(environment, definition, query)?;
     Ok(Planned::InPlace(Box::new(version)))
 }
@@ -72,7 +66,9 @@ pub(in crate::views) fn replace(
     for (name, table) in &requested.tables {
         plan.tables.entry(name.clone()).or_insert(table.clone());
     }
-    if let Ok(query) = environment.compile(&mut plan) {
+    if current.is_state_usable
+        && let Ok(query) = environment.compile(&mut plan)
+    {
         if is_equivalent(&current.query, &query) && spec.format == old.spec.format {
             return in_place(environment, current, plan, query);
         }
@@ -80,12 +76,8 @@ pub(in crate::views) fn replace(
         // The failures above the aggregate are counted anew, so there must be none below it.
         let has_hidden_failures = has_failed_rows && query.dataflow.stateful_operators() > 1;
         if can_replay(&current.query, &query) && !has_hidden_failures {
-            return Ok(successor(
-                &current.definition,
-                plan,
-                Method::Replay,
-                Cause::Replacement,
-            ));
+            let successor = current.definition.successor(plan, &query.dataflow);
+            return Ok(change_to(successor, Method::Replay, Cause::Replacement));
         }
     }
 
@@ -95,13 +87,25 @@ pub(in crate::views) fn replace(
             ..requested
         };
     }
-    environment.compile(&mut plan)?;
-    Ok(successor(
-        &current.definition,
-        plan,
-        Method::Rebuild,
-        Cause::Replacement,
-    ))
+    let query = environment.compile(&mut plan)?;
+    let successor = current.definition.successor(plan, &query.dataflow);
+    Ok(change_to(successor, Method::Rebuild, Cause::Replacement))
+}
+
+/// Plans the rebuild of a version whose state this build cannot use, with the same query.
+pub(in crate::views) fn migrate(
+    environment: &Environment,
+    current: &Definition,
+) -> Result<Planned, JobError> {
+    let mut plan = current.plan.clone();
+    let query = environment.compile(&mut plan)?;
+    let mut successor = current.successor(plan, &query.dataflow);
+
+    let setup = &environment.context.setup;
+    let mut topics = successor.plan.inputs.iter();
+    let is_accepted = topics.any(|topic| setup.accepted_start(topic).is_some());
+    successor.start = faithful_rebuild_start(environment, current, &successor.plan, is_accepted)?;
+    Ok(change_to(successor, Method::Rebuild, Cause::Drift))
 }
 
 /// Returns the plan of `old` with types that hold a record of `topic`, or `None` if there are none.
@@ -150,7 +154,39 @@ pub(in crate::views) fn widen(
     if is_kept {
         return in_place(environment, old, plan, query);
     }
-    Ok(successor(current, plan, Method::Rebuild, Cause::Drift))
+    let successor = current.successor(plan, &query.dataflow);
+    Ok(change_to(successor, Method::Rebuild, Cause::Drift))
+}
+
+/// Finds where a rebuild starts that no user has asked for. It fails if the rebuild would change
+/// the view's earlier results, unless a user has accepted that by resuming with `--skip-deleted`.
+pub(in crate::views) fn faithful_rebuild_start(
+    environment: &Environment,
+    current: &Definition,
+    plan: &ViewPlan,
+    is_accepted: bool,
+) -> Result<Positions, JobError> {
+    // Reading the input again would give old orders today's prices, revive expired groups, or
+    // repeat the alerts of closed windows.
+    let depends_on_clock =
+        plan.roles.has_lookup || plan.spec.ttl_ms.is_some() || plan.result.emits_on_close;
+    if depends_on_clock && !is_accepted {
+        return Err(JobError::Fatal(
+            "the view would have to be rebuilt, which rewrites the final results of a lookup \
+             join, a ttl or EMIT. To accept that, resume it with --skip-deleted"
+                .to_owned(),
+        ));
+    }
+
+    let start = rebuild_start(environment, current, plan)?;
+    if let Some(topic) = start.incomplete_topics.first() {
+        return Err(JobError::Fatal(format!(
+            "the query's earlier results would change too, and retention or compaction has \
+             removed records from {topic}. To rebuild the view from the remaining ones, resume \
+             it with --skip-deleted"
+        )));
+    }
+    Ok(start.positions)
 }
 
 /// Where a rebuild starts to read.

@@ -11,9 +11,11 @@ use tailwater_dataflow::StateStore;
 use tailwater_table::{TableSchema, TopicTypes};
 
 use super::drift::{keeps_meaning, reads_values};
+use super::ledger::Ledger;
 use super::staging;
 use crate::dialect::rewrite_statement;
 use crate::streaming::Execution;
+use crate::views::ViewPlan;
 use crate::{parser, planner};
 
 /// Plans a query over the table `t`, whose types are those of some JSON values.
@@ -118,5 +120,20 @@ fn append_only_view_is_written_again_in_its_order() {
     assert_eq!(
         difference("9=a 10=b", "9=a 11=c", true),
         records("11= 9= 9=a 10=b")
+    );
+}
+
+#[test]
+fn plan_and_state_of_a_newer_release_are_rejected_by_name() {
+    let newer = serde_json::json!({"format_version": 2, "current": "unknown"});
+    let error = ViewPlan::parse(&newer.to_string()).unwrap_err();
+    assert!(error.message.contains("view's plan has format version 2"));
+
+    let mut store = StateStore::in_memory().unwrap();
+    store.save(b"versions".into(), Some(newer)).unwrap();
+    let error = Ledger::load(&store).err().unwrap().to_string();
+    assert!(
+        error.contains("view's state has format version 2"),
+        "{error}"
     );
 }

@@ -62,7 +62,7 @@ impl Versions {
         first: &ViewPlan,
         store: &mut StateStore,
     ) -> Result<Self, JobError> {
-        let stored = Ledger::load(store).map_err(failed)?;
+        let stored = Ledger::load(store)?;
         let is_new = stored.is_none();
         let mut ledger = stored.unwrap_or_else(|| {
             let setup = &environment.context.setup;
@@ -71,9 +71,23 @@ impl Versions {
             Ledger::new(Definition::first(first.clone(), start))
         });
 
-        let mut current = Version::open(environment, ledger.current.clone())?;
-        current.start(store)?;
-        if is_new {
+        let mut current = if is_new {
+            Version::create(environment, ledger.current.clone())?
+        } else {
+            Version::open(environment, ledger.current.clone(), store)?
+        };
+        if current.is_state_usable {
+            current.start(store)?;
+        } else {
+            // The change may rely on that state. It is planned again, as a rebuild.
+            let is_replay = |change: &Change| change.method == Method::Replay;
+            if ledger.change.as_ref().is_some_and(is_replay) {
+                ledger.discard_change();
+                ledger.save(store).map_err(failed)?;
+            }
+        }
+
+        if current.definition.operators != ledger.current.operators {
             ledger.current = current.definition.clone();
             ledger.save(store).map_err(failed)?;
         }
@@ -105,6 +119,7 @@ impl Versions {
                     .is_some_and(Successor::needs_standstill)
         });
         waits_for_successor
+            || !self.current.is_state_usable
             || !self.is_published
             || !self.has_reviewed_settings
             || self.planned.is_some()
@@ -147,11 +162,35 @@ impl Versions {
             self.review_settings(environment, store)
         } else if !self.ledger.garbage.is_empty() {
             self.ledger.collect_garbage(store).map_err(failed)
+        } else if !self.current.is_state_usable && self.ledger.change.is_none() {
+            self.migrate(environment, store)
         } else {
             match self.run_successor(environment, store, target, outputs) {
                 Err(error) if is_final(&error) => self.give_up(environment, store, &error),
                 outcome => outcome,
             }
+        }
+    }
+
+    /// Starts to rebuild the state, which another build has planned differently.
+    fn migrate(
+        &mut self,
+        environment: &Environment,
+        store: &mut StateStore,
+    ) -> Result<(), JobError> {
+        let planned = match &self.ledger.failed_widening {
+            Some(failure) => Err(JobError::Fatal(format!(
+                "a rebuild has failed: {}",
+                failure.reason
+            ))),
+            None => planning::migrate(environment, &self.current.definition),
+        };
+        match planned {
+            Ok(planned) => self.adopt(planned, store),
+            Err(error) if is_final(&error) => Err(JobError::Fatal(format!(
+                "this release plans the view's query differently, and cannot use its state: {error}"
+            ))),
+            Err(error) => Err(error),
         }
     }
 
@@ -328,29 +367,10 @@ impl Versions {
             )));
         }
 
-        // Reading the input again would give old orders today's prices, revive expired groups, or
-        // repeat the alerts of closed windows.
         let plan = &change.successor.plan;
-        let depends_on_clock =
-            plan.roles.has_lookup || plan.spec.ttl_ms.is_some() || plan.result.emits_on_close;
         let is_accepted = environment.context.setup.accepted_start(topic).is_some();
-        if depends_on_clock && !is_accepted {
-            return Err(JobError::Fatal(
-                "the view would have to be rebuilt, which rewrites the final results of a lookup \
-                 join, a ttl or EMIT. To accept that, resume it with --skip-deleted"
-                    .to_owned(),
-            ));
-        }
-
-        let start = planning::rebuild_start(environment, current, plan)?;
-        if let Some(topic) = start.incomplete_topics.first() {
-            return Err(JobError::Fatal(format!(
-                "the query's earlier results would change too, and retention or compaction has \
-                 removed records from {topic}. To rebuild the view from the remaining ones, resume \
-                 it with --skip-deleted"
-            )));
-        }
-        change.successor.start = start.positions;
+        change.successor.start =
+            planning::faithful_rebuild_start(environment, current, plan, is_accepted)?;
         Ok(planned)
     }
 
@@ -375,7 +395,13 @@ impl Versions {
         let mut successor = match self.successor.take() {
             Some(successor) => successor,
             None => {
-                let version = Version::open(environment, change.successor.clone())?;
+                let version = Version::open(environment, change.successor.clone(), store)?;
+                if !version.is_state_usable {
+                    // Another build has started the change. Whatever caused it starts it again.
+                    self.discard_change();
+                    self.has_reviewed_settings = false;
+                    return self.ledger.save(store).map_err(failed);
+                }
                 Successor::open(version, change, store)?
             }
         };
@@ -518,7 +544,9 @@ impl Versions {
 
     /// Describes the change that is under way, or the replacement that has failed.
     pub(in crate::views) fn status(&self) -> Option<RebuildStatus> {
-        let is_due = self.planned.is_some() || self.is_outdated && !self.has_reviewed_settings;
+        let is_due = self.planned.is_some()
+            || !self.current.is_state_usable
+            || self.is_outdated && !self.has_reviewed_settings;
         if is_due || self.ledger.change.is_some() || self.is_switching() {
             return Some(RebuildStatus::Running);
         }
