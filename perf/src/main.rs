@@ -1,5 +1,4 @@
-//! Benchmarks for Kafka-compatible brokers. `docs/decisions/perf-suite.md` describes the
-//! methodology.
+//! Benchmarks for Kafka-compatible brokers. `docs/performance.md` describes the method.
 //!
 //! [`scenarios`] is the table of what is measured. For each row, the [`runner`] starts a
 //! [`deployment`], which is the servers under test, and calls one of the [`workloads`] on it. The

@@ -6,6 +6,9 @@
 //! - A *deployment* is the running servers of one system.
 //! - A *scenario* is one benchmark, which is measured on one or more systems.
 //! - A *round* measures every scenario once on each of its systems.
+//!
+//! A target is judged by the ratio of two medians from the same rounds. With at least ten rounds,
+//! the verdict is undecided unless the ratio's whole 95% interval is on one side of the target.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -19,6 +19,9 @@
 //!
 //! Invariant: no task waits for memory while holding some, so every holder can finish or be closed.
 //! This module must not depend on connections.
+//!
+//! A gauge of all live buffers minus the caches would be exact, but would identify the offending
+//! connection only after the memory is used.
 
 use crate::Parts;
 use bytes::Bytes;

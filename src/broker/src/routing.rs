@@ -4,6 +4,9 @@
 //! Each partition is owned by one shard (a thread pinned to a CPU). A request normally arrives on
 //! any shard, which forwards the work to the owners. With shard-direct routing, clients see each
 //! shard as a broker of its own, and nothing is forwarded.
+//!
+//! A shard's own port then redirects clients for what other shards own, as a Kafka broker would.
+//! The bootstrap port still forwards, so that scripts and health checks that know one address work.
 
 use crate::{BrokerError, Parts};
 use tailwater_metadata::{MetadataError, MetadataImage, Topic, TopicTarget};

@@ -1,5 +1,5 @@
 //! Runs links: mirrors topics from other Kafka clusters, preserving batches, offsets and leader
-//! epochs. See docs/decisions/links.md.
+//! epochs. docs/internals/bucket.md has the safety rules of mirrors and switchovers.
 //!
 //! A link connects to its *source* cluster as an ordinary consumer. The work is divided as follows:
 //!
@@ -21,6 +21,12 @@
 //! - Data that the source has lost is removed only with `on.source.loss=follow`. Even then, records
 //!   are removed only in response to a leader whose epoch is at least the highest seen so far, and
 //!   a topic only if every source broker confirms its deletion.
+//!
+//! # Retention and topic IDs
+//!
+//! A mirror follows the source's log start offset instead of applying retention, because two clocks
+//! would delete different records. A mirror has its own topic ID, because it may be deleted and
+//! recreated, and storage requires that an ID is never reused.
 
 mod acl_scope;
 mod concurrency;

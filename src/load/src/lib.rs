@@ -2,8 +2,7 @@
 //!
 //! The [`generator`] sends a load and records its latencies in a [`histogram`]. A [`workload`] is a
 //! load as a user describes it, and runs on a temporary topic. [`statistics`] tells differences
-//! from noise, and [`report`] presents them. `docs/decisions/perf-suite.md` describes the
-//! methodology.
+//! from noise, and [`report`] presents them. `docs/performance.md` describes the method.
 //!
 //! ```
 //! use tailwater_load::statistics::{Change, ratio};

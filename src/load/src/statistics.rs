@@ -4,6 +4,10 @@
 //! divides the medians of two benchmarks, and estimates a confidence interval by bootstrapping. A
 //! [`Goal`] is met only if the whole interval is within its limit, and a [`Change`] is real only if
 //! the whole interval is beyond a tolerance.
+//!
+//! `tune` makes about a dozen comparisons, of which one may succeed by chance, so it confirms its
+//! winners in fresh rounds. `bench --baseline` cannot interleave its two runs, so its tolerance is
+//! wider.
 
 use crate::generator::frames::SplitMix64;
 

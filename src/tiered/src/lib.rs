@@ -10,7 +10,7 @@
 //! Each shard has one [`Bucket`]. A partition's latest [`Manifest`] lists its [`RemoteSegment`]s. A
 //! [`ManifestWriter`] fences earlier writers, uploads segments and commits new manifests. This
 //! crate does not know about roles, topic configurations or metadata.
-//! docs/decisions/bucket-format.md describes the objects.
+//! docs/internals/bucket.md describes the objects.
 //!
 //! | Modules | Purpose |
 //! |---|---|

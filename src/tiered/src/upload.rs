@@ -19,6 +19,9 @@
 //!
 //! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
 //! `is_injected(..)` as false.
+//!
+//! Pieces take the place of multipart uploads, whose leftovers cannot be listed through
+//! `object_store`.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;

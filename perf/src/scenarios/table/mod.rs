@@ -13,6 +13,8 @@
 //! `Traffic::closed(connections, depth)` keeps `depth` requests in flight on each connection, and
 //! `Traffic::open(connections, rate)` sends `rate` requests per second. Latencies are in
 //! microseconds.
+//!
+//! The table is Rust and not a data file, so that the compiler checks each row.
 
 mod bucket;
 mod common;

@@ -1,5 +1,5 @@
 //! Probes that tell the controller whether an outage of the bucket (the object store) affects this
-//! node. See docs/decisions/diskless.md.
+//! node.
 //!
 //! A diskless partition needs the bucket for every write. The controller moves it to another broker
 //! only if its leader cannot reach the bucket and the other broker can.
@@ -7,6 +7,8 @@
 //! Each heartbeat calls [`Broker::probe_bucket`]. Probes are *wanted* if this node's requests have
 //! failed, or if the controller asks for them. A task then tests the bucket after every
 //! [`PROBE_PAUSE`]. A result is reported only after it has stayed the same for [`STABLE_TIME`].
+//!
+//! Marking the broker as degraded instead would also remove it from the ISRs of local topics.
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -33,6 +33,9 @@
 //! ID. A claim is made once per *generation*, a number that jumps when an operator deliberately
 //! gives the bucket to this cluster or restores from it. A process from before that jump may not
 //! reject the new owner's claim. The task that backs up the metadata calls [`acquire`].
+//!
+//! A heartbeat in the bucket would cost a put per interval instead of a get, and a late put of a
+//! dead process would look like a running process.
 
 use std::cell::Cell;
 use std::rc::Rc;

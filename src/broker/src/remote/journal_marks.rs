@@ -10,6 +10,10 @@
 //! A partition with a new mark joins a queue, which [`run`] drains. If the controller does not
 //! respond within [`STALL_TIME`], a *stall* begins: the shard's diskless partitions reject records
 //! until it does.
+//!
+//! A mark that followed the acknowledgement would miss the last objects of a crashed leader. One
+//! object number per journal would be smaller, but could not tell a swept object from a lost one,
+//! or name the affected partitions.
 
 use std::time::Duration;
 

@@ -28,6 +28,12 @@
 //!
 //! A restore of one topic only reads the bucket. It skips step 2, downloads all records, and takes
 //! a new cluster ID.
+//!
+//! Attaching the topic's objects to another cluster would be faster, but two clusters would then
+//! delete the same objects, need the same master key, and have the same producer IDs in one log.
+//!
+//! A cluster is restored on one node only, because nodes that restored separately would have to
+//! agree on end offsets and abort markers.
 
 mod log_reader;
 mod partitions;

@@ -14,6 +14,10 @@
 //!
 //! A switchover cannot wait for a mirror that has stopped, and that it leaves behind. Its round
 //! copies the offsets in the *switching* topics once all other mirrors have caught up.
+//!
+//! The offsets wait for all topics, because Kafka does not record which topics a group writes. They
+//! wait for the mirrors' last stable offsets and not their high watermarks: a transaction's offsets
+//! can be visible before its other markers are written, and a promotion aborts open transactions.
 
 mod copier;
 mod ends;

@@ -13,6 +13,11 @@
 //! After a retriable error or a lost connection, a worker looks up the leaders again and retries.
 //! The records keep their scheduled times, so a leader change shows as latency. The producers are
 //! not idempotent, so a retry may write a record twice.
+//!
+//! Correcting a closed loop afterwards for the requests that it did not send (coordinated omission)
+//! would invent samples. A thread per connection would measure the kernel's scheduler, and a client
+//! library would add its queues and threads to every result. Idempotence would need ordered
+//! retries.
 
 mod connection;
 pub mod frames;

@@ -17,6 +17,10 @@
 //! The wait comes before anything locks or writes the directory, so `tailwater restore` can fill it
 //! meanwhile. It also comes before the cluster listener opens. A new cluster needs all its voters,
 //! so one waiting voter is enough to keep it from forming.
+//!
+//! The broker waits instead of exiting, because an operator cannot run a restore in a container
+//! that keeps restarting. It does not restore by itself, because a restore takes the bucket from a
+//! cluster that may still run elsewhere.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -17,8 +17,8 @@
 //! Only the *log shards* own partitions. [`MemoryPlan::for_shard`] moves the other shards' budgets
 //! for partitions to them: the caches, and the memory for remote storage and replica fetchers.
 //!
-//! Several budgets have a minimum, so a very small total can be exceeded. docs/decisions/flags.md
-//! lists what is not counted, and the behaviour at each limit.
+//! Several budgets have a minimum, so a very small total can be exceeded. docs/tuning.md lists
+//! what is not counted, and docs/guarantees.md the behaviour at each limit.
 
 use std::fmt;
 

@@ -24,6 +24,9 @@
 //! long bearer token, wait for a small fifth pool. Its small frames are not counted, so that an
 //! ordinary login never waits for memory. A connection holds at most two of them, one running and
 //! one read ahead, and the number of unauthenticated connections is limited.
+//!
+//! Charging a frame in steps would let well-behaved producers each hold a part and wait for more.
+//! Admitting one large frame beyond the budget could double the memory use.
 
 use std::cell::RefCell;
 use std::rc::Rc;

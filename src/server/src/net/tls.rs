@@ -14,6 +14,8 @@
 //! - as much unread plaintext,
 //! - the ciphertext of one step that the socket did not accept: [`SMALL_STEP_BYTES`], or
 //!   [`LARGE_STEP_BYTES`] for up to [`LARGE_STEPS_MAX`] connections.
+//!
+//! Kernel TLS is not used, because most kernels cannot handle the key updates that Java sends.
 
 use std::cell::{Cell, RefCell};
 use std::io;

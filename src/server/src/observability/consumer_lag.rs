@@ -9,6 +9,10 @@
 //! Finding the age can take a disk read. Each round therefore remembers the batches that it found,
 //! and passes them along with the next round's queries. `ScrapePacer` sleeps after each slice of
 //! work, so that a round does not delay requests.
+//!
+//! If each leader reported its own partitions, a failed node would silently lower the sum. Here a
+//! missing leader makes the lag unknown. The age is read from the log, because interpolating
+//! between samples of the high watermark knows nothing after a restart or a failover.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

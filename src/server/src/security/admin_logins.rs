@@ -8,6 +8,9 @@
 //! A client address has one check at a time, and a failed check keeps that turn for
 //! `connection.failed.authentication.delay.ms`. More connections therefore give no more guesses,
 //! and neither does closing a connection before the response.
+//!
+//! Logging in to the Kafka listener, as the services do, would hide the client's address from these
+//! limits, and would fail when that listener is what needs diagnosing.
 
 use std::pin::pin;
 use std::rc::Rc;

@@ -3,7 +3,7 @@
 //! This module also lets a new leader find all of those batches while the old leader may still be
 //! writing.
 //!
-//! Terms (the design is in docs/decisions/diskless.md):
+//! Terms (the design is in docs/internals/bucket.md):
 //!
 //! - The *bucket* is the object store.
 //! - A *diskless* partition acknowledges a batch once it is in the bucket.
@@ -44,6 +44,14 @@
 //! - A new leader stores its fence before it lists the journal.
 //! - An object is deleted only if no latest manifest needs one of its sections. A fence is never
 //!   deleted.
+//!
+//! # Alternatives
+//!
+//! A fence names partitions, because one fence for the whole journal would make a live writer
+//! recover all its other partitions. A planned move is thus an ordinary takeover.
+//!
+//! A diskless partition keeps a leader, so idempotence, transactions and reads keep their code. A
+//! leaderless design (KIP-1150) would need all three again in a coordinator.
 
 mod fence;
 mod object;

@@ -11,6 +11,11 @@
 //!
 //! A *block* is the unit of downloading and caching: consecutive whole batches of one segment. A
 //! *manifest* and its *pages* are the objects that list a partition's segments.
+//!
+//! Remote reads bypass the local log's read path, so a failed download cannot take a log offline.
+//! Unread blocks are kept for a while, because with more readers than blocks an LRU cache would
+//! evict every block before its reader returns. An error is reported once per attempt, because
+//! repeating it during the backoff would make consumers spin.
 
 mod block;
 mod block_cache;

@@ -32,7 +32,7 @@ pub(crate) fn contents(store: &SimObjectStore, name: &str) -> Vec<u8> {
     stored[8..stored.len() - 4].to_vec()
 }
 
-/// Builds an unencrypted object of one frame, as docs/decisions/bucket-format.md specifies it.
+/// Builds an unencrypted object of one frame, as docs/internals/bucket.md specifies it.
 pub(crate) fn frame(name: &str, contents: &[u8]) -> Vec<u8> {
     let crc = crc32c(&[name.as_bytes(), &0_u64.to_le_bytes(), &[1], contents].concat());
     [b"TWOB\x02\x00\xfd\xff", contents, &crc.to_le_bytes()].concat()

@@ -11,6 +11,9 @@
 //!
 //! The function walks through the body along its schema, and *charges* each element and string to
 //! the reader. The reader adds up the charges, and fails once they exceed its limit.
+//!
+//! An allocator that meters each request would be exact, but it could not stop a handler midway and
+//! would slow down the hot path.
 
 use tailwater_codec::kafka::Reader;
 use tailwater_codec::{DecodeError, MalformedReason};

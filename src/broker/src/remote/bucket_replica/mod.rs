@@ -24,6 +24,12 @@
 //!   A shard never has both kinds of replica of one partition, because they would share a log.
 //! - The high watermark is a mark of the leader whose journal the replica follows, or of an earlier
 //!   leader. Batches that a deposed leader stored too late are therefore never visible.
+//!
+//! # Alternatives
+//!
+//! Fetching from the leader would be simpler, but each rack would then pay for one copy of the
+//! traffic, which is what replication costs. A replica that cannot serve redirects instead of
+//! failing, because some clients keep asking a broker that returned an error.
 
 mod load;
 mod tail;

@@ -10,6 +10,11 @@
 //!
 //! If producers are faster than that, the disk fills nevertheless. Appends then wait for as long as
 //! the rounds make progress, and are rejected only once they have [stalled](stall).
+//!
+//! An eviction only sets an offset below which the partition's own task deletes, so it adds no path
+//! that deletes files. The limits are shares of the free space plus the tiered segments. A
+//! percentage of the disk would leave no cache on a file system that something else has mostly
+//! filled.
 
 mod plan;
 mod requests;

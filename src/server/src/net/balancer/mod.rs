@@ -1,5 +1,5 @@
 //! The connection balancer: a *shard* (server thread) that is saturated hands some of its client
-//! connections to idle shards. See docs/decisions/connection-migration.md.
+//! connections to idle shards.
 //!
 //! Every shard runs its own [`ConnectionBalancer`], which sleeps until the shard is saturated:
 //!
@@ -9,6 +9,11 @@
 //!
 //! The balancer only gives a connection its *target* shard. The connection stops before its next
 //! request (`connection`), and `shard::migration` moves its state.
+//!
+//! The source sends all earlier responses before it hands a connection over, so a connection never
+//! has requests in flight on two shards, and its produces keep their order. A fetch session stays
+//! on the shard that its ID names. Connections to the cluster listener and to the shards' own ports
+//! never move, because their peers have chosen the shard.
 
 mod load;
 mod plan;

@@ -5,6 +5,8 @@
 //! recorder keeps a copy of the request, which says what was to change, and takes each item's error
 //! code from the response. An item is recorded unless its error code proves that it had no effect.
 //! Most handlers therefore need no audit code of their own.
+//!
+//! A new administrative API needs an entry here.
 
 use std::collections::BTreeMap;
 
