@@ -4,7 +4,7 @@
 //! twice that. Buffers for WAL writes and cold reads then stay in the shard threads' arenas, and
 //! resident memory never shrinks after a peak. With the initial values (128 KiB for both), the top
 //! of an arena is released and reacquired on every WAL write, which costs up to a fifth of the
-//! throughput. Measurements of the values in between are in docs/decisions/reply-memory.md.
+//! throughput.
 
 mod caching;
 mod small;

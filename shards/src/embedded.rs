@@ -6,8 +6,11 @@
 //! failure is recorded.
 //!
 //! Invariant: once a [`Failure`] is recorded, no task of those shards is polled again. Each shard
-//! then drops its tasks, which closes their sockets and files, and its thread exits. See
-//! docs/decisions/panics.md.
+//! then drops its tasks, which closes their sockets and files, and its thread exits.
+//!
+//! A panic is not contained in its task, because it may have left state that all of a shard's
+//! connections share half changed. The data directory is left as after `kill -9`. Destructors still
+//! run, so they must neither write to the data directory nor complete a request successfully.
 
 use std::cell::RefCell;
 use std::future::Future;

@@ -387,7 +387,7 @@ impl File {
 }
 
 /// A handle to a [`File`] whose writes are durable when they complete, without a separate sync
-/// (`RWF_DSYNC`). See docs/decisions/durable-writes.md.
+/// (`RWF_DSYNC`). See docs/internals/storage.md.
 #[derive(Clone, Debug)]
 pub struct DsyncFile(File);
 

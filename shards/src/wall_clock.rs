@@ -11,6 +11,10 @@
 //! | Record or check a time | [`wall_clock_ms`] |
 //! | Delete something because of its age | [`expiry_clock_ms`] |
 //! | Compare clocks | [`host_clock_ms`] |
+//!
+//! A skewed node records the majority's time, because its old timestamps would make other nodes
+//! delete early. A confirmation lapses after a minute, because the kernel derives the wall clock
+//! and the monotonic clock from one source, and comparing them cannot reveal a fault in it.
 
 use std::time::Duration;
 

@@ -25,6 +25,9 @@
 //!   buffers. At the limit the oldest is freed.
 //! - A cached buffer is reused only for an allocation at most an eighth smaller, so memory
 //!   accounting by requested size is accurate to within an eighth.
+//!
+//! A higher mmap threshold in glibc would keep the memory indefinitely after one use. mimalloc
+//! keeps more memory after a burst, in places that `--memory` cannot limit.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::UnsafeCell;

@@ -24,8 +24,7 @@ use super::remote_free::BufferOwner;
 const PART_DIVISOR: usize = 4;
 
 /// The largest length that the C library copies with vector instructions. Longer copies use
-/// `rep movsb`, which is slower on recently written memory and which valgrind counts per byte: see
-/// docs/decisions/small-requests.md.
+/// `rep movsb`, which is slower on recently written memory and which valgrind counts per byte.
 const COPY_STEP_BYTES: usize = 2048;
 
 /// An arena of small byte strings, stored in fixed-size chunks.

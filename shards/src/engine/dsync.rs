@@ -1,5 +1,9 @@
-//! Decides whether a file's device completes a DSYNC write without a cache flush. See
-//! docs/decisions/durable-writes.md.
+//! Decides whether a file's device completes a DSYNC write without a cache flush.
+//!
+//! On any other device, the kernel follows a DSYNC write with a flush, in a worker on the CPU of
+//! the disk's interrupt. That worker can wait for milliseconds behind a thread that busy-polls
+//! there, so a write and an fdatasync are the better choice. Before Linux 6.7, a DSYNC write also
+//! does not persist the new length of an ext4 file, so it may only overwrite.
 
 use std::fs;
 use std::io;

@@ -1,8 +1,7 @@
 //! Runs this crate's tasks and their file and socket I/O on glommio, with one executor pinned to
 //! each CPU in use. This module has its own timers, blocking calls, wakeups from other threads and
-//! sleeping, because glommio's versions cost several times as many system calls (measured in
-//! `docs/decisions/glommio-engine.md`). All use of glommio is in this module, except for its buffer
-//! types.
+//! sleeping, because glommio's versions cost several times as many system calls. All use of glommio
+//! is in this module, except for its buffer types.
 //!
 //! - A *shard* is one pinned thread with its executor. [`boot`] creates a [`Shard`] on each thread.
 //! - The *facade* is the crate's public functions, which forward to that [`Shard`].
@@ -27,6 +26,13 @@
 //! - If glommio's preempt timer expires before the first task of an iteration, as when the thread
 //!   is paused, glommio parks although tasks are ready. So the timer is set never to expire, and
 //!   [`event_loop`] makes glommio poll for I/O while tasks are ready.
+//!
+//! The crate is used unchanged, because a fork would have to be maintained. Putting our own ring
+//! below glommio's executor, or watching the sockets with our epoll instance, would be cheaper, but
+//! glommio would then no longer do the I/O. The remaining cost over the `uring` engine is in
+//! glommio's reactor, which renews its timers in every iteration and makes a system call for each
+//! receive and send. NAPI busy polling is unavailable, because the kernel does it only for a thread
+//! that waits inside a ring.
 
 use std::cell::Cell;
 use std::future::Future;

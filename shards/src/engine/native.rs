@@ -2,8 +2,7 @@
 //! each shard's thread.
 //!
 //! The `uring` and `epoll` engines share this executor and differ only in their I/O backend
-//! ([`kernel`]). All use of io_uring and epoll is in this module. For the rationale, see
-//! docs/decisions/uring-engine.md and epoll-engine.md.
+//! ([`kernel`]). All use of io_uring and epoll is in this module.
 //!
 //! A *client task* serves one client, and shares the CPU fairly with the tasks of other clients.
 //! All tasks of one IP address form a *flow*. Every other task is *internal*, and runs in FIFO

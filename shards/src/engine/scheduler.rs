@@ -9,6 +9,13 @@
 //! interactive queue has priority, but leaves a fifth of the time to the bulk queue. So
 //! request-response clients, however busy, rarely wait behind clients that send continuously, and
 //! continuous senders still make progress.
+//!
+//! With a single queue, a modest client would soon exceed its share of a saturated shard and wait
+//! too. With a flow per connection, a client would get a share for each connection that it opens.
+//! With FIFO order among interactive tasks, many slow requests could precede a quick one.
+//!
+//! Only the CPU time of client tasks is divided. Requests from other shards are served in FIFO
+//! order, and disk time belongs to the I/O scheduler.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

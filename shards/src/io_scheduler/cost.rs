@@ -1,6 +1,10 @@
 //! The I/O scheduler's cost model. A device limits two resources independently: operations per
 //! second (IOPS) and bytes per second. [`Operation::cost`] says how much of each a file operation
 //! takes. For example, a write of 1 MiB costs four operations and 1 MiB.
+//!
+//! The two costs are not added into one budget, as in Seastar's scheduler, because a cloud volume
+//! provides its full IOPS and its full bandwidth at the same time. Directory operations,
+//! truncations and a `file://` bucket are not charged.
 
 use std::ops::{Index, IndexMut};
 

@@ -1,5 +1,4 @@
-//! The I/O scheduler, which decides when a file operation may start. See
-//! docs/decisions/io-scheduler.md.
+//! The I/O scheduler, which decides when a file operation may start.
 //!
 //! Acknowledgements wait for WAL writes, and a WAL write is slow if it queues inside the device
 //! behind other I/O. So the scheduler keeps the other I/O waiting in the broker, where the WAL can

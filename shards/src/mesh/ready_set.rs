@@ -10,6 +10,14 @@
 //! and the others stay in the total.
 //!
 //! A set uses `slots / 8` bytes plus a few words, however often it is marked.
+//!
+//! The mesh's queues do not suit this purpose. A request that completes when data arrives would
+//! hold a slot for as long as the fetch waits, and a message for each new high watermark would fill
+//! the queues, even for fetches that have completed.
+//!
+//! A set lasts as long as its fetch session, and an incremental fetch visits only the marked slots.
+//! A partition must therefore mark its slot whenever a fetch would get another result, even if no
+//! fetch is waiting.
 
 use std::cell::Cell;
 use std::future::Future;

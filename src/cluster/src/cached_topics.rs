@@ -1,5 +1,5 @@
 //! The `write.caching` topics for which this node may have acknowledged records without syncing
-//! them (safety rule 9 in `docs/decisions/replication.md`).
+//! them (safety rule 9 in `docs/internals/replication.md`).
 //!
 //! The metadata publisher adds a topic before any replica of it caches a record. After a crash, the
 //! node's registration reports these topics, and the controller removes the node from their

@@ -7,6 +7,11 @@
 //!
 //! For example, the clocks of two nodes agree, and then one jumps. There is no majority any more,
 //! but each node can still tell whether the clock that has jumped is its own.
+//!
+//! Replication does not protect against a wrong clock: a follower that expired its log stays in the
+//! ISR, and the others adopt its log start offset once it leads. A majority of the reachable nodes
+//! would not do, because a node with a wrong clock may reach only itself. Nodes report their host's
+//! clock and never the majority's time, so an error cannot spread or accumulate.
 
 use std::time::Duration;
 

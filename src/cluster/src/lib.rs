@@ -1,4 +1,4 @@
-//! Makes a broker a node of a cluster. `docs/decisions/replication.md` has the design and the
+//! Makes a broker a node of a cluster. `docs/internals/replication.md` has the design and the
 //! safety rules.
 //!
 //! The *control plane* ([`Node`]) runs on shard 0:

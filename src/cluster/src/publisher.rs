@@ -8,7 +8,7 @@
 //! The next *incarnation* (run of the process) reports those topics in its registration, because it
 //! may have lost their records. It also reports the *loss mark*, a durable flag which says that the
 //! data directory may lack acknowledged records of any topic. The numbered safety rules are in
-//! `docs/decisions/replication.md`.
+//! `docs/internals/replication.md`.
 
 use std::cell::Cell;
 use std::path::PathBuf;

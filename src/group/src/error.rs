@@ -227,8 +227,7 @@ impl GroupError {
                 code::INCONSISTENT_GROUP_PROTOCOL
             }
             GroupError::InvalidGroupId => code::INVALID_GROUP_ID,
-            // Other APIs return the same code for entries that do not fit in a response
-            // (docs/decisions/request-limits.md).
+            // Other APIs return the same code for entries that do not fit in a response.
             GroupError::ResponseTooLarge => code::POLICY_VIOLATION,
             GroupError::UnknownMemberId => code::UNKNOWN_MEMBER_ID,
             GroupError::InvalidSessionTimeout => code::INVALID_SESSION_TIMEOUT,

@@ -12,7 +12,7 @@
 //! In a takeover, the leader compares what it finds with the mark: with a mark at offset 500, a
 //! bucket that ends at 400 has lost records.
 //!
-//! See docs/decisions/diskless.md.
+//! See docs/internals/bucket.md.
 
 use rpds::RedBlackTreeMapSync;
 use serde::{Deserialize, Serialize};

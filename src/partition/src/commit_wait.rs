@@ -9,6 +9,9 @@
 //! as one *WAL batch*. A *diskless* partition commits its records by uploading them to object
 //! storage, in a shared log called the *journal*.
 //!
+//! Callers never wait for the WAL itself. On one node a record is durable whenever a later one is,
+//! but followers copy each partition separately, so that order means nothing in a cluster.
+//!
 //! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Otherwise
 //! `is_injected` is false, and `mutate` returns its second argument unchanged.
 

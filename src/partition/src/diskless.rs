@@ -1,5 +1,5 @@
 //! The state of a *diskless* partition, which commits its records in the *bucket* (object storage)
-//! instead of on followers. See docs/decisions/diskless.md.
+//! instead of on followers. See docs/internals/bucket.md.
 //!
 //! A produced batch is committed in three steps:
 //!

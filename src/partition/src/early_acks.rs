@@ -15,6 +15,9 @@
 //! the high watermark notes that offset when it arrives, and waits until the high watermark has
 //! reached it. Later acknowledgements do not prolong the wait. With several replicas, Kafka gives
 //! no such guarantee, and nothing waits.
+//!
+//! Showing records before their fsync would let a power loss remove what a consumer has seen, and
+//! making acks=1 wait for the fsync would make it as slow as acks=all.
 
 use std::rc::Rc;
 

@@ -65,7 +65,7 @@ impl WalId {
 
 /// A counter that increases when a log is truncated, or replaced by a new log of the same
 /// partition. Offsets are then reused, but never within one timeline. See
-/// docs/decisions/truncation.md.
+/// docs/internals/storage.md.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Timeline(pub(crate) u32);
 

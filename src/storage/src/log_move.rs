@@ -1,5 +1,5 @@
 //! Moves logs from one shard, the *source*, to another, the *target*, while the broker runs. See
-//! docs/decisions/placement.md.
+//! docs/internals/storage.md.
 //!
 //! A move is like a truncation at the log end offset, whose *checkpoint* (the stored state of a
 //! shard's logs) the target writes. The log gets a new *timeline*, so recovery ignores its entries

@@ -6,7 +6,7 @@
 //!
 //! The *loss mark* is a flag that says that the directory may lack records that the node
 //! acknowledged. The mode and the mark are stored in the root file, which shard 0 replaces as a
-//! whole for every change. See docs/decisions/replica-storage.md.
+//! whole for every change. See docs/internals/storage.md.
 
 use std::cell::RefCell;
 use std::rc::Rc;

@@ -18,7 +18,8 @@
 //! - A snapshot is used only if all checksums match, the log covers `from..upto` with the same
 //!   leader epochs, and none of those records has been compacted since.
 //!
-//! See docs/decisions/group-snapshots.md.
+//! A snapshot is not part of the shard's checkpoint, which is written often and read whole at
+//! startup, and so must stay small.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 #![deny(clippy::indexing_slicing)]

@@ -142,7 +142,7 @@ impl File {
     ///
     /// With io_uring the write and the sync are separate operations. If they were linked, the sync
     /// could run before the write when the kernel accepts the first entry but has no memory for the
-    /// second: see docs/decisions/uring-engine.md.
+    /// second.
     pub(crate) async fn write_durable(
         &self,
         pos: u64,

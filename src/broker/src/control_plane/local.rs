@@ -5,6 +5,15 @@
 //! is sent once the change is durable and every shard has applied it. A caller that is cancelled or
 //! times out does not stop the change, because shard 0 always finishes a request that it has
 //! received.
+//!
+//! That wait includes the end of all writes to deleted logs, because a read-only broker may get the
+//! same topic ID again. The controller changes its state and appends the records without an await,
+//! so a checkpoint never contains a change that is not in the WAL.
+//!
+//! Running a standalone broker as a Raft quorum of one would make this module unnecessary, but
+//! would add files, slow down startup and add ISR bookkeeping to every append. A read-only broker
+//! copies a metadata backup by calling this module directly. That change is no controller request,
+//! because other nodes can send those.
 
 use std::any::Any;
 use std::cell::RefCell;

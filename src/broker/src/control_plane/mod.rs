@@ -1,4 +1,4 @@
-//! The broker's connection to its controller. See docs/decisions/control-plane.md.
+//! The broker's connection to its controller.
 //!
 //! Any shard changes the cluster metadata by calling [`BrokerShard::send_to_controller`]. That
 //! forwards the request to shard 0, which passes it to the [`ControlPlane`]. The control plane has

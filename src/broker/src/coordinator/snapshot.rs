@@ -3,10 +3,13 @@
 //! A snapshot is due when the log has grown by the size of the previous snapshot, or by a
 //! configured minimum if that is larger. However long the log is, a load therefore reads at most
 //! one snapshot plus a similar amount of log, and writing snapshots costs about as much I/O as
-//! writing the records did. See docs/decisions/group-snapshots.md.
+//! writing the records did.
 //!
 //! A snapshot is a local copy of the group or transaction state, in the form of records.
 //! [`begin_if_due`] is called after each event that the coordinator handles.
+//!
+//! Only leaders take snapshots, so a load after a failover usually reads the whole compacted log. A
+//! shutdown takes none, because it must be quick and the load time is bounded anyway.
 //!
 //! A [`Mutant`] is a deliberate bug that only tests enable, to prove that they detect it.
 

@@ -1,6 +1,6 @@
 //! The broker's side of copying topics from another cluster: it stores the fetched batches, reports
 //! the progress, and ends the copying on request. This module must not depend on how the batches
-//! are fetched; a [`LinkService`] does that. See docs/decisions/links.md.
+//! are fetched; a [`LinkService`] does that. See docs/internals/bucket.md.
 //!
 //! - A *link* copies topics from another cluster, its *source*.
 //! - A *mirror* is such a copy: a read-only local topic that keeps the source's offsets and leader

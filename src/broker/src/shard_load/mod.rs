@@ -1,5 +1,4 @@
-//! Measures the load of the shards, and reports it to the *shard balancer* in the controller. See
-//! docs/decisions/placement.md.
+//! Measures the load of the shards, and reports it to the *shard balancer* in the controller.
 //!
 //! ```text
 //!   request path -> LoadMeter -> measure (each log shard) -> report (shard 0) -> controller

@@ -1,4 +1,4 @@
-//! The partition leaders' part of share groups (KIP-932). See `docs/decisions/share-groups.md`.
+//! The partition leaders' part of share groups (KIP-932).
 //!
 //! The members of a share group read the same partitions. The leader locks (*acquires*) records for
 //! one member at a time, and the member acknowledges them. A *share partition* is one group's

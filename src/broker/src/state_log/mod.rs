@@ -3,6 +3,9 @@
 //! Shard 0 calls [`log_update`] with each metadata update, which writes one event per change to the
 //! `tracing` target [`STATE_TARGET`], like Kafka's `state-change.log`. Changes to broker
 //! registrations are not logged here, because the active controller logs them.
+//!
+//! Metadata records carry no reason, so it is derived from the metadata before and after a change.
+//! Every node can therefore log it, but cannot tell a lagging follower from a stalled disk.
 
 mod partitions;
 

@@ -1,4 +1,4 @@
-//! Partitions move between shards while the broker runs (docs/decisions/placement.md).
+//! Partitions move between shards while the broker runs.
 
 use std::panic::catch_unwind;
 use std::time::Duration;

@@ -15,6 +15,9 @@
 //! A *diskless* partition keeps its records in an object store, from which a cluster can be
 //! *restored* after a disaster. A [`Mutant`] is a deliberate bug that only tests enable, to prove
 //! that they detect it.
+//!
+//! Transactional records are fsynced even with `write.caching`. Syncing only at the commit would be
+//! faster, but after a power loss the broker could not tell which records were missing.
 
 mod add_partitions;
 mod channel;

@@ -6,6 +6,9 @@
 //! takes the idle connection for its node and lane, or opens a new one, and puts it back after the
 //! response. A call that fails or is dropped closes its connection, so a late response can never be
 //! taken for that of the next call.
+//!
+//! Transactions, Raft, the controller client and the replica fetchers manage their own connections,
+//! because they batch calls, follow a leader or pipeline requests.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -11,6 +11,10 @@
 //! Two repairs by an operator affect the quorum. A *recovery* forms a new quorum, with a new ID,
 //! from one surviving node after most voters were lost. A *restore* starts a node from a backup of
 //! its disk, or a whole cluster from the object storage bucket.
+//!
+//! Every node is a Raft member, even if it does not vote. Metadata and snapshots then have only one
+//! way to reach a node, and any broker can become a voter. The cost is a Raft heartbeat to every
+//! broker, and an fsync on every broker for each metadata change.
 
 mod active_controller;
 mod balancing;

@@ -4,6 +4,10 @@
 //! [`recover_quorum`] replays the node's metadata log. The result becomes the first snapshot of a
 //! quorum with a new ID, in which that node is the only voter. The new ID keeps the old nodes out
 //! if they return.
+//!
+//! The lost replicas are recorded as being added, and so do not count toward `min.insync.replicas`.
+//! The survivor can therefore commit alone, without a change to that setting that someone would
+//! have to undo.
 
 use std::rc::Rc;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! Tracks the Fetch responses that a follower has appended but not yet synced, so that it can
-//! receive further ones meanwhile. See `docs/decisions/replication.md`.
+//! receive further ones meanwhile. See `docs/internals/replication.md`.
 //!
 //! The fetcher calls [`Pipeline::push`] after it has appended a response.
 //! [`Pipeline::next_stored`] returns the positions that it may acknowledge, because the records are
@@ -12,6 +12,9 @@
 //! ```
 //!
 //! Invariant: a response is received only while the unstored responses do not fill the window.
+//!
+//! A follower that fetched, synced and only then fetched again would make a record wait for half of
+//! that cycle on average.
 
 use std::collections::VecDeque;
 use std::future::pending;

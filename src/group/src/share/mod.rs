@@ -1,4 +1,4 @@
-//! Share groups (KIP-932). See `docs/decisions/share-groups.md`.
+//! Share groups (KIP-932).
 //!
 //! The members of a share group read the same partitions together, and acknowledge records
 //! individually. This module handles membership and assignment, starting at

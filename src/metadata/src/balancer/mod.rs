@@ -1,9 +1,22 @@
-//! Decides which replicas the controller moves by itself. `docs/decisions/balancing.md` has the
-//! design.
+//! Decides which replicas the controller moves by itself.
 //!
 //! In each round, the active controller collects a [`LoadReport`] from every broker, passes an
 //! [`Observation`] to [`Balancer::run_round`], and hands the [`Change`]s to
 //! [`Controller::apply_balancing`](crate::Controller::apply_balancing).
+//!
+//! The balancer only starts ordinary reassignments, so it adds no way to delete a replica. It
+//! writes no configuration, because a throttle could not be set on a dead broker or removed from a
+//! deleted topic: the mark `is_balancing` on a partition implies the throttle. That mark is the
+//! only durable state, and an operator's reassignment clears it. Outages are read from the metadata
+//! and not from events, so a new controller knows of brokers that died before it started.
+//!
+//! - A change applies only to the partition epoch that it was planned for, and only while the
+//!   partition has a leader. Abandoning a copy shrinks neither the ISR nor the ELR.
+//! - Optional moves wait for the previous moves and for new reports, because old measurements would
+//!   cause an overshoot. They stop 5% short of the disk limit, so that moves for racks and moves
+//!   for full disks do not undo each other.
+//! - A broker gets further moves only while the write rates of its moving partitions add up to at
+//!   most half of the throttle. Otherwise none of the copies might catch up.
 
 mod history;
 mod round;

@@ -1,5 +1,5 @@
 //! The stored and reported data about the copying of topics from other clusters. `tailwater_link`
-//! does the copying. See docs/decisions/links.md.
+//! does the copying. See docs/internals/bucket.md.
 //!
 //! - A *link* is a named connection to another cluster, its *source*. It is a configuration
 //!   resource of type [`ResourceKind::LINK`](crate::config::ResourceKind::LINK).

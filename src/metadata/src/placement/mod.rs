@@ -1,4 +1,4 @@
-//! The shards on which a topic's partitions should be. See docs/decisions/placement.md.
+//! The shards on which a topic's partitions should be.
 //!
 //! All nodes share one ring of *slots*, and a topic has a window of that ring. A node keeps slot
 //! `s` on shard `s % log_shards`, where the *log shards* are those that have a WAL. With six slots,
@@ -10,6 +10,11 @@
 //!   shard, of 6 log shards   5  0  5  0
 //!   shard, of 4 log shards   1  0  1  0
 //! ```
+//!
+//! The metadata names slots because nodes can have different numbers of shards. Some topics use all
+//! slots and never move: the coordinators' topics, whose move would be a coordinator failover,
+//! diskless topics, whose journals belong to shards, and all topics of a read-only broker or with
+//! `--shard-direct`.
 
 pub(crate) mod balancer;
 mod load;

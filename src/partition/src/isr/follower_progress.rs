@@ -9,6 +9,10 @@
 //! Short, occasional stalls are *jitter*, and raise the follower's limit for a fast removal. After
 //! a stall of 300 ms, for example, the next one may last 600 ms. Long or repeated stalls mean that
 //! the follower is *slow*, and delay its *readmission* to the ISR after a fast removal.
+//!
+//! With a fixed limit, a node that pauses every few seconds would never be in sync. Lag starts with
+//! an append and not with the follower's last fetch, because an idle follower in a fetch session
+//! does not report.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A partition's move to another shard of the same process. See docs/decisions/placement.md.
+//! A partition's move to another shard of the same process.
 //!
 //! The log [moves](tailwater_storage::MovedLog) separately, and rejects changes meanwhile. The
 //! partition keeps serving reads and followers until [`Partition::release`] turns its state into a

@@ -13,7 +13,7 @@
 //! Two kinds of partition differ. A compacted one is not tiered; a separate task keeps a backup of
 //! it in the bucket, the *snapshot*. A *diskless* one commits new records to a log in the bucket,
 //! the *journal*, instead of to followers, and its local log is only a cache. The design is in
-//! docs/decisions/tiered-storage.md.
+//! docs/internals/bucket.md.
 //!
 //! The submodules are:
 //!

@@ -1,6 +1,6 @@
 //! Prepares a new leader of a partition whose records are in object storage, also after a restart.
 //! The leader locks out its predecessor, and loads every record that may have been acknowledged.
-//! That is called a *takeover*; see docs/decisions/diskless.md.
+//! That is called a *takeover*; see docs/internals/bucket.md.
 //!
 //! Such a *diskless* partition has its records in two places in the *bucket* (object storage). The
 //! older ones are in segments, which the latest *manifest* lists. The newer ones are in *journals*,

@@ -1,4 +1,4 @@
-//! The WAL bypass, which writes large appends only once. See docs/decisions/wal-bypass.md.
+//! The WAL bypass, which writes large appends only once. See docs/internals/storage.md.
 //!
 //! An ordinary append is written twice: to the shard's write-ahead log (WAL), and later to its
 //! segment file.
@@ -21,6 +21,14 @@
 //!   logs' entries can overtake them.
 //! - A checkpoint is written only after the queued appends that it describes have left the queue.
 //! - The writer never waits for the WAL, which may itself be waiting for a checkpoint.
+//!
+//! Keeping large batches in shared files for good would need no fsync per partition, but Kafka's
+//! tools could not read them, and retention would need garbage collection. Keeping the WAL's order
+//! across logs would make every small append wait for the slowest segment fsync.
+//!
+//! A write-cached or acks=1 batch normally takes the WAL even if it is large, because the staging
+//! buffer lets its producer wait for no disk operation. While the volume is at its bandwidth limit,
+//! runs of small batches bypass the WAL too, because writing them once is then worth a short delay.
 
 pub(crate) mod queue;
 mod segment_writer;

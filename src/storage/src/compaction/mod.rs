@@ -22,7 +22,11 @@
 //!
 //! The process may therefore crash at any point: every file in the last checkpoint exists and is
 //! complete, and any other file is an *orphan*, which belongs to no segment. After startup, one
-//! *sweep* of each log deletes its orphans. See docs/decisions/compaction.md.
+//! *sweep* of each log deletes its orphans. See docs/internals/storage.md.
+//!
+//! A new file is not renamed over the old one, because the checkpoint holds the file's length and
+//! positions, and cannot change at the same moment. As in Kafka, unchanged segments are rewritten
+//! too: finding out whether a segment changes takes another read, which costs about as much.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 

@@ -1,4 +1,4 @@
-//! The keys of an encrypted data directory (`docs/decisions/encryption.md`).
+//! The keys of an encrypted data directory (`docs/internals/storage.md`).
 //!
 //! The *directory key* is in the root file, and covers the files that topics share, such as the
 //! WAL. A *topic key* is in `<topic ID>/key`, and covers that topic's directory. The master key

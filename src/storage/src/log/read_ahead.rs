@@ -1,5 +1,4 @@
-//! Read-ahead for *cold reads*, which read segment files through the shard's read cache. See
-//! docs/decisions/read-ahead.md.
+//! Read-ahead for *cold reads*, which read segment files through the shard's read cache.
 //!
 //! Files are divided into *chunks* of 256 KiB, and are read and cached in *pieces* of up to one
 //! chunk. A *reader* is a sequence of reads of one log, each of which starts where the previous one
@@ -16,6 +15,10 @@
 //!
 //! Invariant: nothing here validates batches or reports errors. The read that needs the data does
 //! both.
+//!
+//! Readers are recognized by offset, so consumers, followers and coordinators need no session.
+//! Chunks are no larger because a larger read delays a WAL write for longer, and a slice of it
+//! keeps more memory alive.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

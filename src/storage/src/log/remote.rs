@@ -1,6 +1,6 @@
 //! The local side of tiered storage (KIP-405): what a log knows of its remote records, and the
 //! deletion of local segments that have a remote copy. The log's owner talks to the bucket. See
-//! docs/decisions/tiered-storage.md.
+//! docs/internals/bucket.md.
 //!
 //! The *owner*, which is the partition, uploads closed segments and lists them in a numbered
 //! *manifest* in the bucket. It records each manifest that it has checked with [`Log::set_remote`],

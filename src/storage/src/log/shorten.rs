@@ -1,4 +1,4 @@
-//! Truncation without copying, for a cluster node's logs. See docs/decisions/truncation.md.
+//! Truncation without copying, for a cluster node's logs. See docs/internals/storage.md.
 //!
 //! [`Log::shorten`] is one of the two ways in which `Log::truncate_to` changes a log in memory; the
 //! caller then makes the change durable. The records below the truncation point stay where they
@@ -11,6 +11,9 @@
 //!
 //! Invariant: a byte that is durable in a segment file is never written again. A segment that is
 //! truncated within its durable part is therefore closed.
+//!
+//! A shortened segment's maximum timestamp may come from a truncated record, so lookups treat it as
+//! an upper bound, and retention may delete the segment late. Its file can end in truncated bytes.
 
 use std::rc::Rc;
 

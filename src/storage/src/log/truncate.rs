@@ -1,6 +1,6 @@
 //! Log truncation: removes a suffix of a log, or all of it. The removed records stay in the
 //! write-ahead log (WAL), so recovery must be able to tell them from the records that reuse their
-//! offsets. See docs/decisions/truncation.md.
+//! offsets. See docs/internals/storage.md.
 //!
 //! [`Log::truncate_to`] has these steps:
 //!
@@ -18,6 +18,10 @@
 //! - A single checkpoint switches atomically from the old log to the new one.
 //! - Until that checkpoint is durable, the WAL has no entry of the new timeline and no old file is
 //!   deleted.
+//!
+//! A WAL entry cannot take the checkpoint's place. Recovery merges entries from many files and
+//! generations in no particular order, and would also have to truncate segments, indexes and
+//! producer snapshots.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 

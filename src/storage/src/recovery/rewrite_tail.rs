@@ -16,6 +16,9 @@
 //! - A WAL is sealed only after its copies are durable.
 //! - A copy of an unsealed WAL may be torn, and is deleted before a new one is made.
 //!
+//! The tail cannot simply be dropped. It may hold the last acknowledged batch, whose proof of
+//! durability comes only with the next batch.
+//!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 #![deny(clippy::indexing_slicing)]
 

@@ -4,13 +4,16 @@
 //! flush takes them from the *tail cache* if it can. Otherwise it reads them back from the WAL, one
 //! *extent* (a log's records in one WAL batch) at a time and in whole blocks, which for small
 //! extents costs several times their size. With thousands of active logs, none has enough data for
-//! a flush of its own before that happens. See docs/decisions/many-partitions.md.
+//! a flush of its own before that happens.
 //!
 //! The cache therefore reports a *horizon*: an LSN (byte position in the WAL) up to which it will
 //! soon evict. The logs with unflushed extents up to the horizon are flushed. A flush leaves a
 //! log's last partial block behind, so old extents in that block are copied within the cache.
 //!
 //! All of this is only an optimization. An extent that is evicted anyway is read from the WAL.
+//!
+//! Reading a WAL file in sequence when it is freed would read every evicted byte, and need the
+//! memory that the cache lacked.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;

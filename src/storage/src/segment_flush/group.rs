@@ -1,5 +1,5 @@
 //! Group flush: writes the segments of many logs and then syncs them together, because an fsync for
-//! each would cost more than its small write. See docs/decisions/many-partitions.md.
+//! each would cost more than its small write.
 //!
 //! To *flush* a log is to copy its records from the write-ahead log (WAL) to its segment file. The
 //! segment flush task comes here when it frees a WAL file that holds a little data of many logs. A
@@ -11,6 +11,9 @@
 //!
 //! Invariant: no range counts as flushed before the files and new directory entries of its whole
 //! group are durable.
+//!
+//! A large group is synced with one syncfs(2) where that is safe. Issuing all fsyncs at once, for
+//! the block layer to merge, would occupy the io_uring workers that also run the WAL's fsyncs.
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 

@@ -4,6 +4,9 @@
 //! which could fall between two partitions of one produce request. While the request holds an
 //! [`AppendGroup`], the write queue gets a higher limit from `take_batch_limit` for every append
 //! but the first.
+//!
+//! The limit is not raised for all appends, because under a backlog every acknowledgement would
+//! then wait for a longer write.
 
 use std::rc::Rc;
 

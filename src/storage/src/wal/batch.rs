@@ -15,6 +15,11 @@
 //! An *entry* is one change in a WAL batch. Those above are *extents*: runs of one log's record
 //! batches. An *external* entry only describes records that were written directly to their segment
 //! file. A *mark* has no records; examples are a new log start offset and the start of an epoch.
+//!
+//! Copying at the time of the append would need a buffer whose size is not known yet. A generous
+//! buffer would let one small record pin all of it in the tail cache, and glommio cannot write part
+//! of a buffer. With a chain of buffers, one log's records could span two, and a fetch would need
+//! several slices.
 
 use std::ops::Range;
 use std::rc::Rc;

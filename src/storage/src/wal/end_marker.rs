@@ -22,6 +22,10 @@
 //! correct, whatever happened to later ones. A slot lists at most [`ROWS_MAX`] logs, the most
 //! recently changed, and `complete_from` gives the first LSN that it fully covers.
 //!
+//! Writing the marker before every acknowledgement would detect every loss, but double a single
+//! producer's latency. A second no-op batch or a trailer would be lost with the WAL file, and
+//! describing each batch in the next one would not cover the last.
+//!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 #![deny(clippy::indexing_slicing)]
 

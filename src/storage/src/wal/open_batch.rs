@@ -21,6 +21,9 @@
 //! Nothing in the staging buffer says where an open batch ends. The bytes after its last entry are
 //! left from earlier batches, and may be a client's imitation of an entry. Each entry header's
 //! checksum is therefore combined with an [`EntryMask`], which clients cannot know.
+//!
+//! Unaligned WAL batches would avoid the padding too, but after a corrupt header, recovery could no
+//! longer find the next batch by trying each block.
 
 use tailwater_encryption::CIPHER_BLOCK_BYTES;
 use tailwater_record::crc32c;

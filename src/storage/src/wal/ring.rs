@@ -17,6 +17,11 @@
 //! the writes needed to free a file, because a full ring could otherwise never be freed. See
 //! [`crate::segment_flush`] for how a file is freed.
 //!
+//! The reserve is three files. One for relocations and one for the appends that a checkpoint waits
+//! for are not enough, because appends can use up the rest of a partly used file. Relocations and
+//! pending appends each take at most a quarter of a file, so freeing a file gains more space than
+//! it uses.
+//!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::collections::VecDeque;

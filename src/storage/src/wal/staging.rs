@@ -23,6 +23,12 @@
 //! After power loss, a ring in the data directory holds an arbitrary mix of old and new pages,
 //! which is equivalent to only some of the writes having completed.
 //!
+//! Batches are copied instead of being built in the mapped file, because a slow reader's slice
+//! would block the ring, and glommio writes only from its own buffers. A separate log of single
+//! appends would add a second order to keep consistent with the WAL. Only tmpfs, ext4 and XFS are
+//! accepted, because a copy-on-write file system could run out of space during a copy and kill the
+//! process.
+//!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::ffi::OsStr;

@@ -15,6 +15,21 @@
 //! number of operations. The next I/O poll submits until the rest fits. The kernel retains
 //! completions that overflow their queue (IORING_FEAT_NODROP), and `io_uring_enter` is called to
 //! fetch them.
+//!
+//! These features of io_uring are left unused on purpose:
+//!
+//! - Linking a write to its fdatasync. If the kernel lacks memory for the second entry, it ends the
+//!   chain, and the sync could run before the write completes.
+//! - Multishot receive, which would keep reading for a connection that has no memory or time slice,
+//!   and multishot accept, which would accept connections before `max.connections` is checked.
+//! - Registered files and buffers, which make no measurable difference.
+//! - IORING_OP_CLOSE, which would free an unlinked file's blocks on the shard's thread.
+//! - MSG_RING for wakeups. An eventfd is no slower, and also works from threads without a ring.
+//!
+//! The kernel's workers run every fdatasync and open, and are pinned to a spinning shard's CPU.
+//! Such a shard sleeps while a worker is busy, because the worker could otherwise wait for several
+//! time slices. A thread of our own for writing and syncing would save a wakeup, but lowers the
+//! throughput with many clients.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;

@@ -1,5 +1,4 @@
-//! The shard balancer, which changes the placement of topics as their load changes. See
-//! docs/decisions/placement.md.
+//! The shard balancer, which changes the placement of topics as their load changes.
 //!
 //! A node sends the controller a report each second while one of its shards has some load. The
 //! controller passes the report to [`ShardBalancer::handle_report`], which has no clock and does no
@@ -10,6 +9,13 @@
 //! | shift | the topic shares a saturated shard, and fits on others | seconds |
 //! | widen | the topic saturates a shard, and others are idler | seconds |
 //! | narrow | half of its shards would stay far from saturation | minutes |
+//!
+//! A shard is saturated at 70%, because queueing delays grow quickly above that and a shard that
+//! shares its CPU never reaches 100%. Two reports must agree, so that a burst moves nothing. A
+//! shift is tried first, because it adds no fsyncs. A topic does not widen if connections or one
+//! partition cause most of the load, or if the added shards are as busy. After a change, predicted
+//! loads replace the reports, which would still show the old shard as saturated. A narrowing that
+//! is undone doubles the wait for the next, so a periodic load keeps the width that its peaks need.
 
 mod history;
 mod node_load;
