@@ -1,5 +1,5 @@
 //! The edge service, which runs beside a small, remote broker. It forwards the broker's topics to a
-//! central cluster, and gets the broker's configuration from there. See `docs/decisions/edge.md`.
+//! central cluster, and gets the broker's configuration from there. See `docs/edge.md`.
 //!
 //! - A *site* is such a remote broker.
 //! - The *upstream* is the central cluster.
@@ -15,6 +15,9 @@
 //!   It fits the records to the upstream topic's `limits`, and skips those that cause `rejections`.
 //! - `reporter` writes the status, updates the `metrics` and detects *clones*, which are other
 //!   processes with the same site's credentials.
+//!
+//! Forwarding is not a job of the analytics service, because a job needs a delegation token and a
+//! state topic, whereas a site has one identity and one file.
 //!
 //! ```
 //! use tailwater_service_host::Service;

@@ -3,6 +3,8 @@
 //!
 //! The site's clock may be the reason for a bad timestamp, so timestamps are judged by the
 //! [`UpstreamClock`].
+//!
+//! A record from the future would keep its segment from expiring, and so fill the site's quota.
 
 use std::ops::RangeInclusive;
 

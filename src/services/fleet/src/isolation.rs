@@ -4,6 +4,8 @@
 //! The authorizer confines the sites' own users. These checks find what would let a site act as
 //! someone else, such as an ACL for `User:*`. They also find quotas and size limits that are looser
 //! than `edge.quota` in the site's *file*, its assigned configuration.
+//!
+//! Deny ACLs could not confine a site, because they cannot express "all sites but this one".
 
 use tailwater_client::{Client, Cluster, QuotaEntity, Runtime};
 

@@ -1,5 +1,5 @@
 //! Administers small, remote brokers that forward their topics to a central cluster and get their
-//! configuration from there. See `docs/decisions/edge.md`.
+//! configuration from there. See `docs/edge.md`.
 //!
 //! - A *site* is one such remote broker.
 //! - The *fleet* is all the sites together.
@@ -9,6 +9,11 @@
 //! The fleet has no server: it consists of topics, users, ACLs and quotas in the upstream cluster.
 //! The command line, the HTTP API and the console call this crate with their user's client. The
 //! edge service at each site uses the crate's topic names and record types.
+//!
+//! Each site has its own upstream topics. In a shared topic, ACLs could not keep a site from
+//! forging headers, and one site's open transactions would delay everyone's records. Each
+//! enrollment has a new user, so that a stolen site's connections stay useless when its name is
+//! enrolled again.
 //!
 //! ```
 //! use tailwater_fleet::{SiteFile, SiteName};

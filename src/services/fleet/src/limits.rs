@@ -4,6 +4,9 @@
 //! The site's configuration has a [`SiteQuota`], which becomes Kafka client quotas for the site's
 //! user, and a `max.partition.bytes` for each of its topics. The brokers enforce those, by
 //! throttling and by rejecting records.
+//!
+//! `retention.bytes` would delete forwarded records, and does not limit a compacted topic. A fixed
+//! share for each partition needs no accounting between brokers.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;

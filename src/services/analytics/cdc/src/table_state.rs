@@ -14,6 +14,9 @@
 //! A paused table's logged changes are discarded, so that the database retains no log for it. A
 //! *reload* repairs both. That is a snapshot between two [`Marker`]s, after which readers delete
 //! the rows without a newer record.
+//!
+//! A reload is not a TRUNCATE, which would empty every copy until the snapshot ends. Real deletes
+//! for the lost rows would need the set of all keys, which retention removes from the topic.
 
 use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::Marker;

@@ -1,5 +1,8 @@
 //! Writes the records and markers of captured tables, and applies the job's settings to each
 //! table's [`TableState`]. Both kinds of database use it.
+//!
+//! A new job refuses a topic that has had records. Otherwise a mistyped database URL would cause a
+//! reload that replaces the lake tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 

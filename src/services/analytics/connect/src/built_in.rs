@@ -4,6 +4,9 @@
 //! needs no Connect cluster. The job's settings (its *spec*) store the connector's name and
 //! properties. The methods of [`BuiltIn`] build the bodies of Kafka Connect's responses from that
 //! spec and from the job's status.
+//!
+//! The properties are stored as they were given, because declarative tools compare them literally.
+//! Offsets are read-only, because moving them would break exactly-once delivery.
 
 use std::collections::BTreeSet;
 

@@ -5,6 +5,9 @@
 //! learns its secrets. Every response is then *masked*: its secrets are replaced with asterisks. In
 //! a submitted configuration, masks are replaced with the stored secrets. New *inline* secrets,
 //! which are written in a property instead of coming from a config provider, are rejected.
+//!
+//! A client sees only masks, so the service compares configurations for it. A hash in the mask
+//! would allow offline guessing from an exported file.
 
 use std::collections::{BTreeMap, BTreeSet};
 

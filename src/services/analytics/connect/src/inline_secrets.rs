@@ -3,6 +3,9 @@
 //! Kafka Connect stores a connector's properties in a topic as they are. [`check`] therefore
 //! rejects an *inline* secret: one that is written in a property, and not referred to through a
 //! config provider such as `${file:PATH:KEY}`.
+//!
+//! Resolving `${secret:NAME}` before forwarding would put the secret in that topic too. A secret
+//! that is already stored may stay, because rejecting it would protect nothing.
 
 use std::collections::BTreeSet;
 

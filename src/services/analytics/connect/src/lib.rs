@@ -1,4 +1,4 @@
-//! Serves Kafka Connect's REST API (docs/connectors.md, docs/decisions/connectors.md).
+//! Serves Kafka Connect's REST API (docs/connectors.md).
 //!
 //! `routes` authorizes a request and finds its connector. A connector of one of the built-in
 //! `classes` runs as a background job of the analytics service (`built_in`). Any other connector is

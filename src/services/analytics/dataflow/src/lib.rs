@@ -1,4 +1,4 @@
-//! Incremental execution of DataFusion plans (docs/decisions/processing.md).
+//! Incremental execution of DataFusion plans (docs/views.md).
 //!
 //! The `compiler` turns a logical plan into `operators`, which pass on [`Changes`]: rows with
 //! weights. All their state is in one [`StateStore`]. A [`Dataflow`] runs them, and gives each the

@@ -2,6 +2,9 @@
 //!
 //! A search index that names a model by its ID calls [`ModelHub::download`] before it loads the
 //! model. The files are downloaded once, and are never updated.
+//!
+//! A few GET requests need no client library, and can use the project's TLS configuration. There
+//! are no revisions, resumption or proxies: a user who needs those loads the model from a folder.
 
 use std::fs::{self, File};
 use std::io;

@@ -4,6 +4,9 @@
 //! [`LocalModel::embed`] splits each text into tokens, and runs the model on batches of texts. The
 //! model returns a vector for each token, and *pooling* combines these into one vector for the
 //! text.
+//!
+//! The sequence length comes from `sentence_bert_config.json`, as in the reference implementation,
+//! because `tokenizer.json` can truncate earlier.
 
 use std::path::Path;
 use std::{fs, io};

@@ -4,6 +4,10 @@
 //! are the users with `Alter` on the cluster. Only the owner and administrators may change it. A
 //! *privileged* job uses the service's files, network or secrets, so only administrators may create
 //! or change one.
+//!
+//! Names are unique in the cluster, because every URL, metric and `apply` file would otherwise need
+//! the owner too. A name is therefore compared with other users' jobs only after all authorization
+//! checks, and the error says nothing about those jobs.
 
 use tailwater_analytics_api::JobSpec;
 use tailwater_security::Operation;

@@ -5,6 +5,9 @@
 //! [`DeadLetters::open`] therefore fences earlier sessions with the job's transactional ID. It then
 //! reads the dead-letter topic to learn which of the records ahead of the job have already been
 //! sent.
+//!
+//! Storing only the highest offset that has a dead letter would be cheaper. But a record that one
+//! session accepts and the next one rejects could lie below that offset, and would be lost.
 
 use std::collections::BTreeSet;
 use std::str::FromStr;

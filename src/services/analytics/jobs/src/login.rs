@@ -4,6 +4,10 @@
 //! delegation token on the owner's behalf (KIP-373), unless the job names a *secret*, a file of the
 //! operator's, with other credentials. The caller must log in again at [`OwnerLogin::renew_at_ms`],
 //! before the token expires.
+//!
+//! The broker says who the owner is: the creator's connection requests a token that expires at
+//! once, and the response names the principal. Keeping a token of the creator would not work,
+//! because a token cannot be renewed beyond its maximum lifetime.
 
 use std::time::Duration;
 

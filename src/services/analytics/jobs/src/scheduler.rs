@@ -6,6 +6,10 @@
 //! that it should take over. It then starts, restarts and cancels its own jobs, and stores their
 //! statuses. If two instances claim the same job, the later claim wins. Each
 //! [task](crate::task) of a job is claimed and run like a job of its own.
+//!
+//! A consumer group would not do for the assignment. It assigns partitions and not jobs, so it can
+//! neither balance a few jobs nor keep an index where its files are. Statuses and the URLs of
+//! instances would need a topic anyway.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -3,6 +3,9 @@
 //! A job's settings contain no passwords. They name a *secret*, a file in
 //! `--analytics-secrets-dir`, which the job reads with [`Secrets::read`]. A pipeline that copies
 //! files to a topic asks [`Secrets::allows_source`] first, so that it cannot publish a secret.
+//!
+//! If a job could name any file or environment variable, an administrator of the Kafka cluster
+//! could send the host's encryption keys to a URL.
 
 use std::path::PathBuf;
 

@@ -3,6 +3,10 @@
 //! [`FileSet::push`] takes rows that are grouped by the table's partitions, and [`FileSet::pop`]
 //! returns one finished file for each partition, with the statistics that the table's metadata
 //! needs.
+//!
+//! Each file is written with one put, so there are no multipart uploads to abandon. A record with
+//! an oversized partition value is rejected, because readers take the value from the directory's
+//! name, and shortening that would change data.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};

@@ -14,6 +14,9 @@
 //!
 //! Each topic has its own commits. All share the numbered schemas, so that a column has the same
 //! type in every file.
+//!
+//! The alternative is to record an offset range first, and have a retry write the same objects. But
+//! a retry cannot reproduce them once records have been removed or the schema has changed.
 
 use std::collections::BTreeMap;
 

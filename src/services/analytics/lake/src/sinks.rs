@@ -9,6 +9,10 @@
 //! The sink of a capture has a table for each of the capture's topics. The runtime calls `open` for
 //! each topic, which then differs from the only topic of an ordinary merge just in its table's
 //! name.
+//!
+//! One job for each table would use up the cluster's limit on jobs. The tables are named
+//! `SCHEMA_TABLE` in one namespace, because some catalogs have no nested namespaces, and some
+//! accept only lower case.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;

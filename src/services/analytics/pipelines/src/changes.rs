@@ -16,6 +16,9 @@
 //!
 //! Operations have Debezium's codes: `c` is an insert, `u` an update, `d` a delete and `t` a
 //! TRUNCATE.
+//!
+//! Correcting the results instead would need the last output key of every source key, and turning a
+//! dropped record into a delete would delete on a guess.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
 //! Pipelines: jobs with a source, steps and an output (docs/pipelines.md,
-//! docs/decisions/pipelines.md).
+//! docs/internals/services.md).
 //!
 //! In a child process, the `processor` passes the records of one of the `sources` through the
 //! *steps*, which are jq programs or WebAssembly modules, to a topic, exactly once. For the
@@ -8,6 +8,9 @@
 //!
 //! A new source implements [`Source`], and a new output [`Output`]. Its settings are a variant of
 //! `PipelineSource` or `PipelineOutput`, for which `sources::open` or `outputs::open` creates it.
+//!
+//! The buffer gives every output one replayable sequence with one offset, even if the source cannot
+//! be read twice or a step is not deterministic.
 //!
 //! ```
 //! use tailwater_client::Record;

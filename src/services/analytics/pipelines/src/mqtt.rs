@@ -4,6 +4,8 @@
 //! [`MqttServer`] has the checked settings, and opens an [`MqttConnection`]. A codec library parses
 //! the packets, but [`PacketDecoder`] frames them itself. That way one oversized or malformed
 //! message can be skipped and acknowledged, and does not end the connection at each redelivery.
+//!
+//! MQTT 3.1.1 is not supported, because its servers may acknowledge a message that they deny.
 
 use std::fmt::Display;
 use std::net::IpAddr;

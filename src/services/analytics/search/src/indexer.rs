@@ -6,6 +6,10 @@
 //!
 //! Tantivy's writer has threads and large buffers. It can be [closed](Indexer::close_writer) after a
 //! commit, and the next change opens it again.
+//!
+//! Indexes take turns at a limited number of writers. With a limit on running indexes instead, a
+//! few users could keep a newcomer's index from ever running. The index of a compacted topic has
+//! only the last record of each key, because a client cannot see when the broker compacts.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -6,6 +6,9 @@
 //! index stores no records, so the search then has to `fetch` them from the broker with the
 //! caller's login.
 //!
+//! An index with copies of the records would need its own permissions, and could return a record
+//! that has been deleted.
+//!
 //! ```no_run
 //! use tailwater_search::{SearchConfig, SearchService};
 //!

@@ -3,6 +3,10 @@
 //! [`Ranker::search`] ranks documents by their words with Tantivy, by comparing the query's vector
 //! with every stored vector, or by fusing both rankings. It then reads the partition, offset and
 //! timestamp of the best documents.
+//!
+//! Vectors are in the document store, so that commits, deletions and filters apply to them without
+//! a second index. Rankings are fused by reciprocal rank, because BM25 scores and cosines have no
+//! common scale. Tantivy cannot interrupt a query, so the deadline is checked between segments.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};

@@ -4,6 +4,10 @@
 //! All indexes have the same few Tantivy fields, whatever their records look like. The *path* of a
 //! record's own field, such as `user.name`, becomes a prefix of its terms:
 //! `{"user":{"name":"Ann"}}` is indexed as `user.name\0ann`.
+//!
+//! Tantivy's JSON field would need a column for each path to support ranges, and stores a mix of
+//! integers and floats as `f64`, which merges distinct 64-bit IDs. Words are also indexed without
+//! their path, so that a bare word is one lookup, and as stems for questions.
 
 use std::sync::LazyLock;
 

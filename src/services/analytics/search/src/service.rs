@@ -4,6 +4,10 @@
 //! indexes. Each index is on the disk of one *instance*, or process of the analytics service. If
 //! another instance has the index, the request is forwarded there and returns only partitions and
 //! offsets. The instance that received the request then fetches the records from the broker.
+//!
+//! A search that names no index uses only the caller's own or an administrator's complete one,
+//! because any reader can create an index that omits records, and SQL cannot warn of that. For the
+//! same reason, an oversized result is an error and is never truncated.
 
 use std::error::Error;
 use std::path::PathBuf;

@@ -4,6 +4,9 @@
 //! Each index is in the directory `JOB_ID/BUILD`, where `BUILD` is its creation time. A rebuild
 //! gets a new directory, because a segment merge of the old index may still be writing. A corrupt
 //! index is deleted, so that its job builds it again from the topic.
+//!
+//! Tantivy does not verify checksums when it reads, so each segment file is verified once. A later
+//! media error is found only at a restart or after a failed read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::DirBuilderExt as _;

@@ -4,6 +4,9 @@
 //! the job types of `tailwater-cdc`, `tailwater-lake`, `tailwater-pipelines`, `tailwater-search`,
 //! `tailwater-transforms` and SQL's views. All of them read topics through `tailwater-source`.
 //!
+//! The parts are behind one Cargo feature, because they share a directory, an identity and a port,
+//! and separate features would multiply the builds to test.
+//!
 //! ```no_run
 //! # async fn run(config: tailwater_analytics::AnalyticsConfig) -> std::io::Result<()> {
 //! let http = tokio::net::TcpListener::bind("127.0.0.1:8084").await?;

@@ -4,6 +4,8 @@
 //! bytes (`run_query`). A body has one of two forms. With *events*, it is a sequence of JSON lines,
 //! of which the last reports success or failure. Without events, it is a single JSON, CSV or
 //! Parquet document, and a failure after the status line can only abort the response.
+//!
+//! HTTP trailers could carry a late error, but browsers and most clients ignore them.
 
 use std::io;
 use std::sync::Arc;

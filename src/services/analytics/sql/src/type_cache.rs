@@ -3,6 +3,10 @@
 //! A query infers its columns from a sample of each topic. If a later record needs wider types, the
 //! query must restart. Its worker process then stores the wider types in this cache, which lives in
 //! the service's process, so that the next query starts with them.
+//!
+//! Reading the whole topic first would make `LIMIT 10` as slow as a scan. The cache is only in
+//! memory, because storing it would need a topic and permissions of its own, and losing it costs
+//! one more restart of a query.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;

@@ -8,6 +8,11 @@
 //! The builder serves SQL queries and *sinks*, the jobs that copy a topic into a data lake table. A
 //! sink's table may have `_overflow`, a JSON column for the values that fit no other column. A sink
 //! that *merges* treats records as changes, and keeps one row for each key.
+//!
+//! Avro and Protobuf go through JSON so that the versions of a schema can differ in a decimal's
+//! scale or a timestamp's unit. The buffers are our own because Arrow's builders cannot remove a
+//! partly written row. Types are limited to those that Iceberg format 2 and Delta reader version 1
+//! can store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;

@@ -7,6 +7,10 @@
 //! The types are for an SQL query or for a *sink*, a job that copies a topic into a data lake
 //! table. A sink that *merges* reads Debezium's change events, and takes its types from the row in
 //! each event. Kafka Connect's *wrapper* is a JSON object with a `schema` and a `payload`.
+//!
+//! For a sink, small JSON integers become doubles. A `price` of 10 may be followed by one of 10.5,
+//! and no table format can promote an integer column to a type for fractions. Identifiers stay
+//! integers, because readers join on them.
 
 use std::collections::{BTreeMap, BTreeSet};
 

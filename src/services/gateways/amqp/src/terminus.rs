@@ -5,6 +5,9 @@
 //! a *queue*, through a share group that gives each message to one receiver, or as a *stream*, from
 //! an offset and without consuming anything. Either kind of link can instead ask for a *dynamic
 //! node*, which is a temporary queue or topic.
+//!
+//! A link with an unknown filter is refused. The specification would only omit the filter from the
+//! response, which few clients check.
 
 mod group;
 

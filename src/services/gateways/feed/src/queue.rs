@@ -10,6 +10,10 @@
 //!
 //! A *gap* is a range of records that were deleted before the group had received them. The member
 //! stops at a gap until the gateway has confirmed a *notice* of it to a client.
+//!
+//! A count in the gateway would restart with each gateway. A lost connection fails only its oldest
+//! unsettled message: counting all would send good prefetched messages to the dead-letter topic,
+//! and counting none would let one message crash workers forever.
 
 use std::sync::{Arc, Once};
 use std::time::Duration;

@@ -4,6 +4,9 @@
 //! return. Once a limit is exceeded, every later attempt to spend fails, which ends the operation's
 //! work. Memory is estimated from the number of *values*, the nodes of the result that the GraphQL
 //! library, juniper, builds.
+//!
+//! juniper executes a repeated field again instead of merging it, so queries cache their Kafka
+//! calls.
 
 use std::any::Any;
 use std::collections::HashMap;

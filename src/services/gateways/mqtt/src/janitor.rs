@@ -10,6 +10,9 @@
 //!
 //! [`run`] sends heartbeats, fences the instances that have stopped sending theirs, publishes
 //! delayed wills, and deletes expired sessions, shares and retained messages.
+//!
+//! An instance measures another's silence by counting its own heartbeats, so a broker's outage
+//! fences nobody.
 
 use std::collections::HashSet;
 use std::sync::Arc;

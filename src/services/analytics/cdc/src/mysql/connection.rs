@@ -1,4 +1,7 @@
 //! A blocking connection with the text protocol.
+//!
+//! mysql_async would change the features of a dependency of glommio, and add a second set of root
+//! certificates.
 
 use std::io::{self, ErrorKind};
 use std::time::Instant;

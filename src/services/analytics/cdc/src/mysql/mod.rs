@@ -1,4 +1,4 @@
-//! Capture from the binary log of MySQL and MariaDB (docs/decisions/cdc.md).
+//! Capture from the binary log of MySQL and MariaDB (docs/cdc.md).
 //!
 //! `setup` checks the `server` and its `catalog`. In the worker, `capture` interleaves two sources
 //! of rows, and passes both to the `tables`:

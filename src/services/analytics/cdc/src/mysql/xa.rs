@@ -3,6 +3,9 @@
 //! **Invariant:** their changes count as those of the committing transaction, so positions and
 //! snapshots need no special case. They come from memory, or else from the log at their stored
 //! start, or else from a search of the log for that start.
+//!
+//! Copying prepared changes to the state topic would double the writes, and would still need that
+//! search for a transaction from before the job began.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;

@@ -1,5 +1,8 @@
 //! A blocking connection with the simple query protocol, which is the only one that replication
 //! allows.
+//!
+//! tokio-postgres cannot replicate, and pg_walstream would change the features of `bytes` for every
+//! build.
 
 use std::io::{self, ErrorKind};
 use std::time::Instant;

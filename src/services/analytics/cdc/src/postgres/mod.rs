@@ -1,4 +1,4 @@
-//! Capture from PostgreSQL by logical replication (docs/decisions/cdc.md).
+//! Capture from PostgreSQL by logical replication (docs/cdc.md).
 //!
 //! `setup` checks a database when a job is created. In the worker, `capture` follows the `stream`
 //! of a `slot`, and places two kinds of query result in it by their `visibility`: the chunks of a
@@ -7,6 +7,8 @@
 //! A `table` has the state of one captured table. Its `shape` follows the columns through
 //! migrations, its `layout` reveals the changes that the log lacks, and `rows` converts the text of
 //! its `values` by their `types`.
+//!
+//! The job only ever adds to a publication, because a job of another cluster may use the same one.
 
 mod capture;
 mod catalog;

@@ -7,6 +7,9 @@
 //!
 //! A table without a key is read by one *scan* in one transaction. Its rows are written as they
 //! arrive, and the logged changes that the scan sees are left out. An interrupted scan starts again.
+//!
+//! DBLog drops the rows that changed meanwhile from a chunk, which would lose a large value that an
+//! update leaves out. Here such a row appears twice instead.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;

@@ -4,6 +4,9 @@
 //! and hashes them. It then waits until the capture has caught up, and hashes the topic's records
 //! (`rows`, `topic`). A key without a record since the start has not changed meanwhile, so its row
 //! must equal its latest record (`tally`). Nothing is written to a topic, and nothing is locked.
+//!
+//! Verification never repairs. Some operators purge rows on purpose without logging the deletes,
+//! and a reload would remove those rows from the lake too.
 
 mod rows;
 mod tally;

@@ -2,6 +2,10 @@
 //!
 //! A property either sets a setting of the capture, or is in [`IRRELEVANT`]. The names of masks and
 //! of `transforms` have variable parts, so these are parsed here instead of being listed.
+//!
+//! The ignored properties are listed one by one, because others with the same prefixes hold
+//! passwords. `heartbeat.action.query` is rejected, because somebody may be watching the table that
+//! it writes.
 
 use std::net::Ipv6Addr;
 

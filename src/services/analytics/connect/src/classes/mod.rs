@@ -5,6 +5,9 @@
 //! stores it at the property's path in the JSON of a [`JobSpec`]. The class's `complete` function
 //! then adds the settings that depend on several properties. A property that cannot be honoured
 //! is an error.
+//!
+//! The classes have their own names. With Debezium's, a connector that was meant for Kafka Connect
+//! would get another implementation, and lose its offsets.
 
 mod catalog;
 mod debezium;

@@ -4,6 +4,9 @@
 //! in an *interval join* and between two windows of equal bounds. The watermark then removes the
 //! rows, and passes on to the result. A lookup join stores only its table, and an as-of join one
 //! old version of each key.
+//!
+//! An ordinary join passes no watermark on. Dropping the corrections that reach closed windows
+//! would make the view differ from its query although no record was late.
 
 use std::sync::Arc;
 

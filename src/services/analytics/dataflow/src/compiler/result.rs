@@ -1,4 +1,7 @@
 //! The top of a plan: final rows, and what the caller may assume about the result.
+//!
+//! Closed windows leave the store, but stay in the view's topic. Tombstones would need the keys to
+//! be kept, and would retract the rows from other views that downsample them.
 
 use datafusion::common::{DFSchema, plan_datafusion_err};
 use datafusion::logical_expr::Expr;

@@ -1,5 +1,5 @@
 //! Limits the size of a pipeline's *buffer*, the topic in which its results wait for an external
-//! output (docs/decisions/pipelines.md).
+//! output (docs/internals/services.md).
 //!
 //! The pipeline's worker process stops reading its source while [`BufferUsage::is_full`]. It cannot
 //! ask the broker for the size of the undelivered records, so it counts the bytes that it writes,

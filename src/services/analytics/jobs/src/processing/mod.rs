@@ -1,5 +1,5 @@
 //! Runs *processors*, the jobs that write to topics: transforms, views, pipelines and CDC jobs
-//! (docs/decisions/processing.md).
+//! (docs/internals/services.md).
 //!
 //! `provision` creates a processor's topics, including the compacted *state topic* that holds its
 //! state and offsets. The `supervisor` starts a child process, the *worker*, with the credentials

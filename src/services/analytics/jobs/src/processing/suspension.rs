@@ -15,6 +15,10 @@
 //! Exactly-once delivery does not depend on this module. The new worker continues from the last
 //! checkpoint and checks its topics, as after any restart. That is also why an error only ends the
 //! wait here: the worker meets the same error, and reports it.
+//!
+//! Most of an idle worker's memory is the executable's relocated data. Several jobs in one process
+//! would share their memory limit and their credentials, and an executable without relocations
+//! would have no address randomization.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

@@ -14,6 +14,9 @@
 //! either began before step 2, and is fenced, or it began later, reads the announcement and ends.
 //!
 //! A job that has never had several tasks has no announcement, and skips all of this.
+//!
+//! Tasks have fixed partitions and use no consumer group, because a group would move partitions at
+//! any time, and its offsets expire.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -9,6 +9,9 @@
 //!
 //! Only the writer commits, so a compaction never conflicts with the sink itself. The commits in
 //! between may delete rows that the task has copied. The writer then deletes the copies too.
+//!
+//! Compaction is optional for a sink that only appends, because it adds commits that incremental
+//! readers must skip.
 
 mod plan;
 mod rewrite;

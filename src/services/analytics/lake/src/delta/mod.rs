@@ -8,6 +8,9 @@
 //! A *derived* column is the hour, day or month of a time, by which the table is partitioned. The
 //! *marker* is a `txn` action that says that a sink in overwrite mode has replaced the table's
 //! rows.
+//!
+//! We write the log ourselves, because `deltalake-core` and `delta_kernel` each bring aws-lc and
+//! another version of Arrow.
 
 pub(crate) mod checkpoint;
 mod deletion_vectors;

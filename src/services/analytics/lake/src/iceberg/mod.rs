@@ -5,6 +5,13 @@
 //! commit depend on a property, so the committer loads the table, compares the offsets, and
 //! requires that the main branch has not moved since. For that to be enough, every commit adds a
 //! snapshot, even one without rows.
+//!
+//! `iceberg::Transaction` is not used. Its commit reapplies an append to whatever it finds, so a
+//! stale writer would duplicate rows. The crate also never merges manifests, and its REST client
+//! reads responses of any size.
+//!
+//! A commit's response is not trusted, because SeaweedFS 4.18 can acknowledge two simultaneous
+//! commits and keep only one. The writer checks the offsets again some seconds later.
 
 mod aws;
 mod catalog;

@@ -16,6 +16,9 @@
 //!
 //! The entries are on the local disk in a few sorted [`Run`]s. A new run absorbs the smaller ones
 //! (see [`crate::tiers`]), and leaves out the entries that no longer count.
+//!
+//! A B-tree database would write a page for each random key, whereas runs need only sequential
+//! writes. Their files have no names, so nothing must be recovered, locked or cleaned up.
 
 mod run;
 

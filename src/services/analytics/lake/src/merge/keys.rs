@@ -1,4 +1,7 @@
 //! The checks that a row keeps its key, and each key its partition.
+//!
+//! If a key moved, an older row could arrive after the key's delete, and a table has no place for
+//! the time of a delete.
 
 use std::sync::{Arc, Mutex};
 

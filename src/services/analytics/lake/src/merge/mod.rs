@@ -15,6 +15,10 @@
 //!
 //! Two operations concern the whole table, and take effect in one version: [`change_columns`], and
 //! a reload from [`start_reload`] to [`finish_reload`].
+//!
+//! Equality deletes would need no lookup, but PyIceberg cannot read them, Delta Lake has none, and
+//! every reader would pay for a join. A row's identity is `_key` and not the primary key's columns,
+//! because `_key` works for every keyed topic and for tombstones, and survives a wider key type.
 
 mod columns;
 mod commit;

@@ -13,6 +13,9 @@
 //! The staging table's directory is named after the table's offsets, which stand still in between.
 //! That is how the next writer finds it, and why an outdated one is never found again. The table's
 //! offsets also remain the only fence for what readers see.
+//!
+//! An Iceberg branch would share the table's schema, and Delta Lake has no branches. Merging in
+//! place would show both old and new rows after a change of the key.
 
 use std::sync::{Arc, Mutex};
 

@@ -3,6 +3,9 @@
 //! Each batch is one transaction. The transactions do not store offsets, so delivery is at least
 //! once. Their purpose is to fence an earlier process that ran the pipeline and was suspended. When
 //! it wakes up, its old records would otherwise follow and replace newer ones.
+//!
+//! A consumer group in the other cluster could hold the offset, but a group's offsets expire, which
+//! would silently weaken a promise of exactly-once delivery.
 
 use std::sync::Arc;
 use std::time::Duration;

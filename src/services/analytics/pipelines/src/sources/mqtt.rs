@@ -4,6 +4,9 @@
 //! acknowledged. The source acknowledges a message only after its commit, so delivery is at least
 //! once. The position has no offset. It records whether a session should exist, so that the source
 //! notices if the server has lost the session and its queue.
+//!
+//! Only one response ever reports a lost session. The source therefore commits that it is about to
+//! connect, and warns after a restart if it never recorded the response.
 
 use std::num::NonZeroU16;
 use std::time::{Duration, Instant};

@@ -3,6 +3,9 @@
 //! The planner calls this module at three stages. [`check_clauses`] rejects syntax that has no
 //! workaround. [`correct_plan`] rewrites the unoptimized plan into a form that the optimizer
 //! handles correctly. [`guard_filters`] fixes the order of evaluation in the optimized plan.
+//!
+//! `test_sql_semantics.py` or the differential test has a case for each workaround, which shows at
+//! an upgrade whether it is still needed.
 
 mod nodes;
 

@@ -1,4 +1,4 @@
-//! PostgreSQL's semantics, where DataFusion's differ (docs/decisions/sql.md).
+//! PostgreSQL's semantics, where DataFusion's differ (docs/sql.md).
 //!
 //! The dialect acts at three stages:
 //!
@@ -16,6 +16,11 @@
 //!
 //! To correct a function, define it in one of these modules, and add it to
 //! `tests/system/analytics/expressions.py`.
+//!
+//! Row-by-row evaluation is slower than Arrow's kernels, but decoding JSON dominates a scan.
+//! Arrow's `LargeUtf8` stands for JSON, because DataFusion loses the metadata of extension types in
+//! most expressions. `test_sql_differential.py` compares generated expressions with PostgreSQL, and
+//! searches longer with `SQL_SEED` and `SQL_ROUNDS`.
 
 mod arrays;
 mod cast;

@@ -5,6 +5,9 @@
 //! [`TableListing`]. [`PgCatalog::table`] reads such a table into memory and corrects it.
 //! [`described_tables`] finds the topics whose columns a statement asks for, so that only these are
 //! sampled.
+//!
+//! The library's rewrites apply only to queries that read `pg_catalog`. One of them replaces
+//! correlated subqueries with `NULL`, which would silently corrupt other results.
 
 mod information_schema;
 mod rewrites;

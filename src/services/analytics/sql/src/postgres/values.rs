@@ -3,6 +3,9 @@
 //! [`encode_rows`] encodes a result and [`decode_parameters`] decodes a statement's parameters.
 //! Both go through the dialect's [`Value`], in the text or the binary format that the client has
 //! chosen.
+//!
+//! The encodings of arrow-pg are not used, because they change a `numeric` with more than 28
+//! digits, and take text in braces for an array.
 
 use std::sync::{Arc, LazyLock};
 

@@ -11,6 +11,9 @@
 //!
 //! A result that does not fit its schema is rejected. Writing it as JSON instead would leave a
 //! record in the topic at which every consumer's deserializer fails.
+//!
+//! A schema is never inferred. That would lose logical types and defaults, and would let one odd
+//! record evolve a subject.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,6 +3,9 @@
 //! An expression gets only the fields of a record that it can touch, so `.key = "a"` never decodes
 //! the value. Each result is then compared with that input. A field that is still the same keeps the
 //! record's original bytes, and only a changed field is serialized.
+//!
+//! A lazy value would be more precise than an analysis of the syntax tree, but would need a value
+//! type of our own with all of jaq's operations.
 
 mod codec;
 #[cfg(test)]

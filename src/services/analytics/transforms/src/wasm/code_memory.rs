@@ -4,6 +4,9 @@
 //! The packaged unit forbids this to the broker and to all its descendants. It does allow a new
 //! mapping of a file that is executable and not writable, as the dynamic loader makes. So the code
 //! is copied to a sealed file in memory, which is then mapped in its place.
+//!
+//! Dropping the setting and having the broker restrict only itself would need Linux 6.6, and would
+//! leave the services unprotected.
 
 use std::fs::File;
 use std::io::Write as _;

@@ -4,6 +4,9 @@
 //! that would wake an idle job. Compiled code checks the engine's *epoch* in every loop and call. A
 //! thread that has waited a while for a guest increments the epoch, and only then does the guest's
 //! thread read its own CPU clock. Waiting for the CPU or for the schema registry does not count.
+//!
+//! Counting instructions would make the limit depend on the language, and wall time would reject
+//! valid records on a busy machine.
 
 use std::time::Duration;
 

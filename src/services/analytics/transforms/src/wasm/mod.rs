@@ -8,6 +8,9 @@
 //!    The result is a [`WasmModule`], which all threads share.
 //! 3. Each thread's [`WasmProgram`] runs an `instance` of it, which is also called the *guest*. The
 //!    `host` functions are all that the guest can call, and `limits` bounds what it can use.
+//!
+//! An upload only validates a module, because compiling takes seconds and its result suits only one
+//! machine. An interpreter would be far slower.
 
 mod cache;
 mod code_memory;

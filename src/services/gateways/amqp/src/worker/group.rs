@@ -4,6 +4,9 @@
 //! the receiver's container ID and link name in its name, and starts at the end of the topic. A
 //! client *unsubscribes* from a durable subscription by closing its link instead of only detaching
 //! it. JMS clients attach a link without a source for that purpose, which [`unsubscribe`] serves.
+//!
+//! A new queue's offsets are reset, which needs only Read on the group. Setting
+//! `share.auto.offset.reset` would need AlterConfigs.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

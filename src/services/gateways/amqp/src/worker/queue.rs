@@ -9,6 +9,9 @@
 //!
 //! A client can also ask to *drain* the link. The request is complete once the queue has no more
 //! messages for it.
+//!
+//! A receiver fetches all partitions, whatever the group assigns to it. Otherwise a receiver
+//! without credit would hold up its partitions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

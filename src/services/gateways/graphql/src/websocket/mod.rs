@@ -5,6 +5,9 @@
 //! authenticates with its first message, `connection_init`. [`Connection::run`] then starts and
 //! stops [`Operations`] as the client asks, forwards their results, and sends pings. Every way to
 //! end the connection is a [`Close`] error.
+//!
+//! The loop is our own instead of juniper_graphql_ws, so that each operation is measured before it
+//! runs and has its own budget.
 
 mod operations;
 mod protocol;

@@ -10,6 +10,9 @@
 //!   deny  subscribe devices/+/keys        devices/pump7/#      granted, without devices/pump7/keys
 //!                                         devices/+/status     rejected: broader than the rule
 //! ```
+//!
+//! A subscription must lie within one rule. Granting `#` and filtering, as Mosquitto does, would
+//! match every message of the fleet for each such device, and would hide a wrong filter.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;

@@ -2,6 +2,9 @@
 //!
 //! The copy is read again whenever the broker reports that a rule has changed. Each connection then
 //! derives its own rules from it, so a change for all devices needs no request for each.
+//!
+//! A rule is stored as a topic ACL, so it is replicated, audited and managed like other ACLs. A new
+//! resource type would make Kafka's tools fail on DescribeAcls.
 
 use std::sync::Arc;
 use std::time::Duration;

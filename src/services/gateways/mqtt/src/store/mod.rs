@@ -18,6 +18,10 @@
 //!
 //! The topic has one partition and is read with `read_committed`, so the next holder has seen all
 //! writes of the previous holder.
+//!
+//! A consumer group could assign sessions to gateways instead. That would need proxying and
+//! authentication between gateways, and would disconnect clients at every rebalance. Client IDs are
+//! scoped by user, because whoever connects first could otherwise lock out the real device.
 
 mod budget;
 mod queues;

@@ -6,6 +6,9 @@
 //! halves until that record is alone.
 //!
 //! Connections call [`Appender::publish`], which first finds the partitions of their messages.
+//!
+//! `send_records` is not used, because all devices share one producer, and one bad record would
+//! make each of them open a connection.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};

@@ -13,6 +13,9 @@
 //! A subscriber's connection sends `off` only after it has passed offset 17 of partition 0. A
 //! predecessor is acknowledged before its successor is sent to the broker, so these waits cannot
 //! form a cycle, and writing waits for nothing.
+//!
+//! If the name chose the partition, subscribers would have to restore each client's order instead,
+//! and the writer would need a round trip whenever a client changes partition.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};

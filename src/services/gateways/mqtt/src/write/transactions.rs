@@ -9,6 +9,9 @@
 //! all up. That topic is therefore written only after all messages are acknowledged. If a partition
 //! *stalls* (does not acknowledge in time), the transaction is abandoned and its writes are
 //! repeated. The writes for the stalled partition then wait outside of any transaction.
+//!
+//! A producer for each partition would avoid that pause, but a client with many names would then
+//! need a transaction for nearly every message.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

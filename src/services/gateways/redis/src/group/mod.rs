@@ -6,6 +6,10 @@
 //! and replies with what that operation does at its place in the log. Every gateway applies the
 //! same operations in the same order, so all agree on who got an entry, and none has to own a
 //! group.
+//!
+//! Kafka's own mechanisms do not fit. Share groups have no named consumers, claims or unlimited
+//! pending list, and committed offsets have no conditional write. One topic for all streams would
+//! need a user of the gateway's own, and would make every gateway hold every tenant's groups.
 
 mod claim;
 mod commands;

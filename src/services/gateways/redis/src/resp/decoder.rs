@@ -8,6 +8,8 @@
 //! *2 CRLF $4 CRLF ECHO CRLF $2 CRLF hi CRLF      an array
 //! ECHO "hi" CRLF                                 an inline command
 //! ```
+//!
+//! The redis-protocol crate is not used, because it recurses without a limit.
 
 use bytes::Bytes;
 

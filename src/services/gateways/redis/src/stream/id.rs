@@ -1,4 +1,8 @@
 //! The syntax and the order of entry IDs. An ID is two numbers, `MILLISECONDS-SEQUENCE`.
+//!
+//! Automatic IDs are computed from the log. Assigning them would need one writer for each stream,
+//! and could not cover Kafka producers. A sequence that restarts in each millisecond, as in Redis,
+//! would change when trimming removes part of that millisecond.
 
 use std::fmt;
 use std::ops::RangeInclusive;

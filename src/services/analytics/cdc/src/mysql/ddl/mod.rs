@@ -5,6 +5,10 @@
 //! [`TableDeclaration`]. It yields either the new columns, if the rows are known to be the same, or
 //! the reason why the table must be read again. Whatever is not understood counts as the latter, so
 //! a gap in this grammar costs a snapshot and never a row.
+//!
+//! No schema history is needed, because the log describes each table before its rows. The grammar
+//! is ours, because sqlparser lacks table options, partitions, `CONVERT TO` and MariaDB's
+//! additions.
 
 mod alteration;
 mod declaration;

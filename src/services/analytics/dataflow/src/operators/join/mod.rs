@@ -12,6 +12,9 @@
 //!
 //! **Invariant:** a step that deletes a row of the result also inserts the row that replaces it, so
 //! that the result's keys are unique after every step.
+//!
+//! The record that caused deferred work counts as consumed. Leaving it unread would fail if
+//! compaction removed it before a restart, and would not cover the work that timers cause.
 
 mod as_of;
 mod corrections;

@@ -1,4 +1,8 @@
 //! Window frames: the rows of a partition over which a function is computed for the current row.
+//!
+//! An aggregate's frame slides with one accumulator. A tree of partial aggregates would make a jump
+//! to a distant row cheaper, but would rewrite a path for every record, and cannot hold percentiles
+//! or distinct counts.
 
 use std::ops::Range;
 

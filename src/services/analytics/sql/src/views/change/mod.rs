@@ -19,6 +19,10 @@
 //!
 //! Each version has its own namespace in the view's store, and the [`ledger`] says which versions
 //! exist. All of that is committed in the view's transactions, so a change continues after a crash.
+//!
+//! A second job would isolate the new query's memory, but would need a handover between two
+//! transactional IDs. The new rows are compared with the topic and not with the old state, which
+//! lacks closed windows and appended rows.
 
 pub(crate) mod dependants;
 pub(super) mod drift;

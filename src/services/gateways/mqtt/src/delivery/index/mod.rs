@@ -21,6 +21,9 @@
 //! - `postings` and `filter_index` are the data structure.
 //! - `indexer` is the task that reads the topic and the stored sessions.
 //! - `snapshot` is the form in which the index survives a restart.
+//!
+//! A queue for each session would need an owner, fencing and a write for each delivery. Bloom
+//! filters of the names in each block of the log cannot answer a filter such as `devices/+/alarm`.
 
 mod filter_index;
 mod indexer;
