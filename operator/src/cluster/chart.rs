@@ -2,6 +2,9 @@
 //!
 //! The operator runs `helm template`, which needs neither the API server nor a release. Helm's own
 //! installation would roll the pods without regard to the replicas.
+//!
+//! The price is Helm in the operator's image. A second definition of the pods in Rust would drift
+//! from the chart, and no Rust library runs Helm's templates.
 
 use std::collections::HashMap;
 use std::path::PathBuf;

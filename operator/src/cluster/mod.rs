@@ -8,6 +8,15 @@
 //!
 //! The brokers are a StatefulSet from the Helm chart, so Kubernetes keeps them running without the
 //! operator. Its update strategy is `OnDelete`, which leaves the order of restarts to [`decide`].
+//!
+//! Managing pods directly would allow a template for each, but a lost pod would then wait for the
+//! operator. For the same reason, a broker's rack comes from its pod's own zone label.
+//!
+//! Kubernetes does not let the templates of volume claims change. A later claim therefore starts at
+//! the old size and is grown like the others, so the StatefulSet never has to be deleted.
+//!
+//! Unlike `cluster rebalance`, the operator does not cancel its partition moves when it is
+//! interrupted, because the next operator continues them.
 
 mod action;
 mod brokers;

@@ -3,6 +3,9 @@
 //! Each becomes a file for `tailwater apply`, which is applied when the spec changes and again at
 //! every resync. A change that a resync has to make is *drift*: someone has changed the cluster by
 //! other means. It is corrected and reported.
+//!
+//! An `ApplyScope` limits what `apply` reads and prunes to one topic or user. The requests for a
+//! resource therefore do not grow with the cluster, and a failure affects only that resource.
 
 mod apply_file;
 mod topic;

@@ -3,6 +3,8 @@
 //! A baseline is the sum of the histograms of the history's normal intervals, so it can be compared
 //! at any percentile. Intervals that are far above it are left out. Otherwise a fault would become
 //! the baseline by lasting long enough.
+//!
+//! The price is that a permanent change of the load is reported as a change for a day.
 
 use std::time::{Duration, Instant};
 

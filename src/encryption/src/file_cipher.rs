@@ -11,6 +11,11 @@
 //! The mode is written on the `aes` crate's parallel block interface, because `xts-mode` encrypts
 //! one block at a time and is several times slower. The tests compare the two. Only whole blocks
 //! are supported, without ciphertext stealing.
+//!
+//! Storage relies on aligned direct I/O, on positions that it computes in advance, and on sectors
+//! that are written independently. XTS keeps all three. An authenticated mode would need a stored
+//! nonce and tag for each block: a nonce derived from the position would repeat, because WAL files
+//! are recycled and torn tails are written again.
 
 use std::fmt;
 

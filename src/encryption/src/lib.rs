@@ -1,7 +1,7 @@
 //! Encryption at rest: key wrapping, AES-256-XTS for local files and AES-256-GCM for objects.
 //!
 //! This crate has no I/O and no source of randomness. Callers pass in keys and salts, which must
-//! come from a cryptographically secure generator. See `docs/decisions/encryption.md`.
+//! come from a cryptographically secure generator.
 //!
 //! ```
 //! use tailwater_encryption::{DataKey, FileCipher, MasterKey, MasterKeys};

@@ -3,6 +3,10 @@
 //! The caller splits an object into numbered *chunks*, and calls [`ObjectCipher::seal`] for each.
 //! Every chunk has its own authentication tag, so a ranged read can decrypt it with
 //! [`ObjectCipher::open`] without downloading the rest.
+//!
+//! An object's key is derived from a data key and a random salt that is new each time the object is
+//! encrypted, so the chunk number is a unique nonce. The object's name, the chunk number and a flag
+//! for the last chunk are associated data.
 
 use ring::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce};
 

@@ -3,6 +3,10 @@
 //! - [`advertise`] lets a command find the broker's admin HTTP API through the Kafka protocol.
 //! - [`collector`] provides the data that `tailwater bundle` downloads from that API.
 //! - [`ProcessLoggers`] lets Kafka clients read and change the log levels (KIP-412).
+//!
+//! Log levels change through the Kafka protocol because it has ACLs and the audit log, and the
+//! admin API can then stay read-only. The broker does not know where its standard error goes, so a
+//! bundle's log comes from a copy in memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Aborts the broker process on any panic (docs/decisions/panics.md).
+//! Aborts the broker process on any panic.
 
 use std::backtrace::Backtrace;
 use std::io::Write;

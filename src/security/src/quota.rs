@@ -10,6 +10,9 @@
 //!
 //! For metrics, a bucket also counts its [`Consumption`], which [`Buckets::take_consumption`]
 //! collects.
+//!
+//! Dividing a quota between the shards instead would over-throttle a client that uses only one of
+//! them.
 
 use std::collections::BTreeMap;
 use std::ops::AddAssign;

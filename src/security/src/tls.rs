@@ -5,6 +5,9 @@
 //! truststores.
 //!
 //! Errors name files and settings, and never contain keys or passwords.
+//!
+//! The crypto provider is ring, which covers what Kafka clients use. aws-lc-rs, rustls's default,
+//! has post-quantum key exchange, but needs cmake and makes the build slower and the binary larger.
 
 mod error;
 mod identity;

@@ -154,7 +154,8 @@ spec:
             - {name: {{ trimPrefix "analytics-" $name }}, containerPort: {{ $port }}}
             {{- end }}
           # Rolling updates and the disruption budget wait for this, so no second broker stops before the first is back
-          # in all its ISRs, and can lead diskless partitions.
+          # in all its ISRs, and can lead diskless partitions. The probe then ignores the ISRs until the broker is
+          # fenced, or one slow partition per node could remove all pods from the bootstrap Service.
           readinessProbe:
             httpGet: {path: /readyz/in-sync, port: admin, scheme: {{ $scheme }}}
             periodSeconds: 2

@@ -7,6 +7,9 @@
 //! one password. Java allows a separate key password, and reads a truststore without that password.
 //! [`parse`] therefore takes the encrypted keys out of the file, and passes the rest to the library
 //! as a new archive. [`decrypt_key`] later wraps one key in an archive of its own.
+//!
+//! RC2 and 3DES are accepted. They only protect a local file, which rejecting them would not make
+//! safer.
 
 use p12_keystore::error::Error;
 use p12_keystore::{CertificateBag, Pkcs12Archive};

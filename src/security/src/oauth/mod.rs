@@ -6,6 +6,9 @@
 //! The rules are those of Kafka's `BrokerJwtValidator` and
 //! `OAuthBearerUnsecuredValidatorCallbackHandler`. `tests/system/security/test_oauth.py` compares
 //! the two brokers.
+//!
+//! No JWT library is used. jsonwebtoken has other rules than Kafka, and reads the system clock,
+//! which the simulator cannot control.
 
 mod claims;
 mod jwks;

@@ -7,6 +7,8 @@
 //!
 //! CA certificates that a peer sends are never converted: as in Java, a v1 certificate cannot be an
 //! intermediate CA.
+//!
+//! The alternative is a second path validator, such as OpenSSL, with its own cryptography.
 
 use rustls::pki_types::{
     AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,
