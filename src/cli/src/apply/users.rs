@@ -5,6 +5,8 @@
 //! [`parse`] resolves the references. [`plan`] asks the broker whether each user already has that
 //! password, and adds the differences to the *plan*, the ordered list of changes. *Pruning*
 //! (`--prune`) also deletes the users that the file does not list.
+//!
+//! A password that could not be compared counts as a change, and never as in sync.
 
 use std::collections::BTreeMap;
 

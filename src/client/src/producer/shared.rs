@@ -4,6 +4,10 @@
 //! records to the [`Accumulator`]. The tasks in `tasks.rs` send its batches. Both sides change the
 //! [`State`] under a lock, usually through [`Shared::update`]. That method also passes the outcomes
 //! of completed batches to the application, and wakes the tasks.
+//!
+//! With a lock instead of a channel, a record is copied only once, into its batch, and `send` can
+//! report an invalid partition directly. The cost is that `send` waits while the batches of a
+//! request are being compressed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

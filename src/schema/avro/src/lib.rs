@@ -3,6 +3,10 @@
 //! The reference is Apache Avro's Java library, as Confluent's registry uses it.
 //! `tests/schemas/avro-oracle` compares the two on generated schemas.
 //!
+//! The `apache-avro` crate serves only as an independent codec in tests. Its parser rejects schemas
+//! that a registry may already store, loses the order of properties that Java's text has, and
+//! follows references without a depth limit. Its codec needs that parser's types.
+//!
 //! ```
 //! use tailwater_schema_avro::{AvroSchema, UnionStyle};
 //!

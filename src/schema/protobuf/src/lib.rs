@@ -7,6 +7,10 @@
 //! A record's payload starts with *message indexes*, Confluent's path to the record's message type
 //! in the file. A single zero byte selects the first message.
 //!
+//! `protox` parses the text, and `prost-reflect` resolves types and converts records. This crate
+//! limits the size and the nesting first, because a stack overflow cannot be caught. The
+//! compatibility rules are implemented here, because no library has Confluent's.
+//!
 //! ```
 //! use tailwater_schema_protobuf::ProtobufSchema;
 //!

@@ -1,4 +1,4 @@
-//! The request and the report of `apply` over HTTP (docs/decisions/apply.md).
+//! The request and the report of `apply` over HTTP.
 //!
 //! The commands implement [`ApplyFile`], and the binary passes it to the HTTP API, so that neither
 //! depends on the other.

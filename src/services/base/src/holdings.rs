@@ -1,5 +1,9 @@
 //! The order in which connections, buffers and cache entries are evicted: the oldest item of the
 //! owner that holds the most.
+//!
+//! Without eviction, a client that keeps its buffers on purpose would leave little for a latecomer.
+//! An eviction fails the socket instead of cancelling its task, so that an MQTT session still
+//! publishes its will.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -5,6 +5,9 @@
 //! fixed part of `--services-memory`, which connections and requests cannot take, and which it
 //! cannot exceed. The parts add up to a quarter. Owners share a part by the rule of
 //! [`tailwater_fair_share`].
+//!
+//! Deleting a user deletes none of that user's state, because the consumers of other users may
+//! depend on it.
 
 use crate::memory::memory_limit;
 

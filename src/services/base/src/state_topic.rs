@@ -1,5 +1,9 @@
 //! Creates the compacted topics in which services keep their state, such as the registry's
 //! `_schemas`, and checks a service's permissions on them.
+//!
+//! The broker protects the services' state by reserving its names. Signed records would also work
+//! on Apache Kafka, but they need a key that all instances share, and other registries could no
+//! longer write `_schemas`.
 
 use tailwater_client::{Client, Error, ErrorCode, NewTopic, Tokio};
 use tailwater_security::Operation::{self, Create, DescribeConfigs, Read, Write};

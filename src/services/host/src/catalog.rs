@@ -3,6 +3,9 @@
 //! `src/main.rs` builds the [`Catalog`]. An *edition* is a build of the binary with a certain set
 //! of Cargo features. Every edition knows the names and configuration keys of all services, so that
 //! it accepts the same configuration, but it can run only the services that were compiled in.
+//!
+//! The root crate therefore compiles each service's `keys.rs` by path, which saves a second crate
+//! for each service.
 
 use tailwater_settings::{Key, Settings};
 

@@ -5,6 +5,9 @@
 //! carries the services' listening sockets (`SCM_RIGHTS`), then one line of JSON. Nothing else is
 //! ever sent in either direction, so each process takes the end of the stream to mean that the
 //! other has stopped.
+//!
+//! A pipe could not carry the sockets, and secrets sent this way never appear in the child's
+//! arguments or environment.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead as _, BufReader, IoSlice, IoSliceMut, Write as _};

@@ -1,6 +1,10 @@
 //! Runs services: Kafka clients, such as the schema registry, that are part of the `tailwater`
-//! binary but have a process of their own (docs/decisions/services.md). This crate depends neither
-//! on the broker nor on any one [`Service`].
+//! binary but have a process of their own. This crate depends neither on the broker nor on any one
+//! [`Service`].
+//!
+//! Services parse complex input from users. Inside the broker, a panic on such input would abort
+//! it, a large allocation could get it killed, and every unmapping of memory would interrupt the
+//! shards' CPUs.
 //!
 //! `serve --services` validates the settings and binds the services' ports. It then keeps a child
 //! process running, to which it hands the settings and the ports. That child is

@@ -4,6 +4,9 @@
 //! strips the SASL settings from the command line of `tailwater services`, and keeps only the names
 //! of the mechanisms. A service that also needs credentials of its own gets them from a separate
 //! file, which [`service_credentials`] reads.
+//!
+//! Those credentials belong to an ordinary Kafka user. A secret generated at startup would be
+//! accepted only by the parent broker, and not by other nodes or by Apache Kafka.
 
 use std::path::Path;
 

@@ -5,6 +5,9 @@
 //! The log's filter passes each such event to [`Summarizer::admit`]. It counts the events of each
 //! kind in windows of five seconds, and admits the first [`EVENTS_MAX`]. The first omitted event
 //! starts a thread, which logs the omitted counts when the window ends.
+//!
+//! The limit is in the subscriber, so the state machines need no clock for logging, and a program
+//! that embeds a broker gets every event.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
