@@ -5,6 +5,11 @@
 //! the password. Each credential in the response carries its salt, and says whether the candidate
 //! equals its stored key. A client needs the salt to derive the candidate, so it first sends a
 //! request with an empty candidate.
+//!
+//! Kafka's protocol returns nothing about a credential that a client could compare. Logging in as
+//! each user would fill the audit log, and returning a hash would allow offline guessing. The
+//! broker responds only to a caller with `Alter` on the cluster, who could replace the password
+//! anyway.
 
 use bytes::Bytes;
 

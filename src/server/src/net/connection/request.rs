@@ -3,6 +3,10 @@
 //! The connection's `Service` creates an [`InFlightRequest`] and later fills in its [`Reply`]. The
 //! connection reads the [`RequestOrdering`] to decide when the request may start, and sends the
 //! reply.
+//!
+//! A small produce request is nearly all overhead, so it takes one allocation and normally creates
+//! no future: its results replace its batches in place. Every other request runs as a boxed future,
+//! because every idle connection would otherwise contain the largest handler's future.
 
 use tailwater_shards::Instant;
 use tailwater_wire::Encoded;
