@@ -1,4 +1,4 @@
-//! The top-level help, which lists the commands by purpose.
+//! The top-level help, which lists the commands by purpose, and the short help of `serve`.
 //!
 //! clap has only one heading for all subcommands, so [`with_groups`] writes the grouped list into
 //! the help template itself.
@@ -6,7 +6,7 @@
 use clap::Command;
 
 /// The headings, and the commands under each.
-const GROUPS: [(&str, &[&str]); 9] = [
+const GROUPS: [(&str, &[&str]); 7] = [
     (
         "Run a broker",
         &[
@@ -49,6 +49,11 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ),
     ("Security", &["users", "acls", "quotas", "tokens", "keys"]),
     ("Verify and recover", &["verify", "restore"]),
+    ("Command line", &["profile", "shell", "completions"]),
+];
+
+/// The same for the commands that call the analytics service, which only the full edition has.
+const ANALYTICS_GROUPS: [(&str, &[&str]); 2] = [
     (
         "Query and process",
         &[
@@ -64,29 +69,33 @@ const GROUPS: [(&str, &[&str]); 9] = [
         "Connect other systems",
         &["pipelines", "sinks", "cdc", "connectors"],
     ),
-    ("Command line", &["profile", "shell", "completions"]),
 ];
 
-/// A heading of the help and the commands under it.
-pub(super) struct CommandGroup<'a> {
-    pub(super) heading: &'static str,
-    pub(super) commands: Vec<&'a Command>,
-}
+/// Whether this binary has the commands that call the analytics service, but not the service.
+pub(super) const LACKS_ANALYTICS: bool = cfg!(all(feature = "tools", not(feature = "analytics")));
 
-/// Groups the subcommands of `root`. Omits the groups for which this edition has no command.
-pub(super) fn groups(root: &Command) -> Vec<CommandGroup<'_>> {
-    let mut groups = Vec::new();
-    for (heading, names) in GROUPS {
-        let commands: Vec<_> = names
-            .iter()
-            .filter_map(|name| root.find_subcommand(name))
-            .collect();
-        if !commands.is_empty() {
-            groups.push(CommandGroup { heading, commands });
-        }
-    }
-    groups
-}
+/// The paragraph that follows the [`ANALYTICS_GROUPS`] in such a binary.
+const EDITION_NOTE: &str = "
+The last two groups call the analytics service, which this binary cannot run. Build the full
+edition with `--features full` for that service, for `transforms test`, and for the edge sites
+that `fleet` manages.
+";
+
+/// The flags that `serve -h` shows.
+const COMMON_SERVE_FLAGS: [&str; 12] = [
+    "config",
+    "set",
+    "secure",
+    "playground",
+    "listen",
+    "advertise",
+    "admin",
+    "data-dir",
+    "shards",
+    "poll",
+    "memory",
+    "services",
+];
 
 /// Replaces the list of commands in the help of `root`.
 pub(super) fn with_groups(root: Command) -> Command {
@@ -98,17 +107,58 @@ pub(super) fn with_groups(root: Command) -> Command {
 
     // clap fills in the placeholders that remain in the template, such as `{usage}`.
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
-    for CommandGroup { heading, commands } in groups(&root) {
-        template += &format!("\n{header}{heading}:{header:#}\n");
+    let mut add_group = |heading: &str, names: &[&str]| {
+        let commands: Vec<_> = names
+            .iter()
+            .filter_map(|name| root.find_subcommand(name))
+            .collect();
+
+        // Omit a group for which this edition has no command.
+        if !commands.is_empty() {
+            template += &format!("\n{header}{heading}:{header:#}\n");
+        }
         for command in commands {
             let name = command.get_name();
             let about = command.get_about().unwrap_or_default();
             template += &format!("  {literal}{name:width$}{literal:#}  {about}\n");
         }
+    };
+
+    for (heading, names) in GROUPS {
+        add_group(heading, names);
+    }
+    for (heading, names) in ANALYTICS_GROUPS {
+        if LACKS_ANALYTICS {
+            add_group(
+                &format!("{heading} (needs a server of the full edition)"),
+                names,
+            );
+        } else {
+            add_group(heading, names);
+        }
+    }
+    if LACKS_ANALYTICS {
+        template += EDITION_NOTE;
     }
 
     template += &format!("\n{header}Options:{header:#}\n{{options}}\n\n");
     root.help_template(
         template + "Run `tailwater COMMAND --help` for a command's flags and examples.",
     )
+}
+
+/// Limits `serve -h` to the [`COMMON_SERVE_FLAGS`]. `serve --help` still shows every flag. The
+/// examples must already be attached.
+pub(super) fn with_short_help(serve: Command) -> Command {
+    let examples = serve.get_after_help().cloned().unwrap_or_default();
+    let mut short_ending = examples.clone();
+    short_ending.push_str("\n\nRun `tailwater serve --help` for all flags.");
+
+    serve
+        .mut_args(|flag| {
+            let is_common = COMMON_SERVE_FLAGS.contains(&flag.get_id().as_str());
+            flag.hide_short_help(!is_common)
+        })
+        .after_help(short_ending)
+        .after_long_help(examples)
 }

@@ -91,7 +91,8 @@ fn command() -> Command {
     // Add the subcommands before building the help, which lists them.
     let root = arguments::augment(root, service_keys());
     let root = edition::augment(root);
-    help::with_groups(examples::attach(root))
+    let root = examples::attach(root).mut_subcommand("serve", help::with_short_help);
+    help::with_groups(root)
 }
 
 /// Prints the error of a command, if any, and returns the exit code. Exit code 1 means that the

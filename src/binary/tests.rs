@@ -35,6 +35,56 @@ fn help_lists_every_command_in_one_group() {
 }
 
 #[test]
+fn help_says_which_commands_need_the_full_edition() {
+    let text = command().render_help().to_string();
+    let parts = text.split_once("(needs a server of the full edition)");
+    assert_eq!(parts.is_some(), help::LACKS_ANALYTICS, "{text}");
+
+    if let Some((before, after)) = parts {
+        for name in ["topics", "schemas", "fleet", "completions"] {
+            assert!(before.contains(&format!("\n  {name} ")), "{name}");
+        }
+        for name in ["query", "views", "sinks", "connectors"] {
+            assert!(after.contains(&format!("\n  {name} ")), "{name}");
+        }
+        assert!(after.contains("--features full"), "{text}");
+    }
+}
+
+/// Returns the text that `tailwater serve` prints for `-h` or `--help`.
+fn serve_help(flag: &str) -> String {
+    let output = parsed(&["tailwater", "serve", flag]).unwrap_err();
+    assert_eq!(output.kind(), clap::error::ErrorKind::DisplayHelp);
+    output.to_string()
+}
+
+#[test]
+fn short_help_of_serve_shows_only_common_flags() {
+    let text = serve_help("-h");
+    let shown_keys: Vec<_> = tailwater_settings::keys(service_keys())
+        .map(|key| key.name)
+        .filter(|name| text.contains(&format!("  --{name} ")))
+        .collect();
+    assert!(shown_keys.len() <= 12, "{shown_keys:?}");
+    for name in ["listen", "data-dir", "shards", "poll", "services"] {
+        assert!(shown_keys.contains(&name), "{name}");
+    }
+    assert!(text.contains("Examples:"), "{text}");
+    assert!(text.contains("`tailwater serve --help`"), "{text}");
+}
+
+#[test]
+fn long_help_of_serve_shows_every_flag() {
+    let text = serve_help("--help");
+    for key in tailwater_settings::keys(service_keys()) {
+        let name = key.name;
+        assert!(text.contains(&format!("  --{name} ")), "{name}");
+    }
+    assert!(text.contains("Examples:"), "{text}");
+    assert!(!text.contains("`tailwater serve --help`"), "{text}");
+}
+
+#[test]
 fn every_key_has_a_help_heading() {
     for key in tailwater_settings::keys(service_keys()) {
         assert!(key.flag().get_help_heading().is_some(), "{}", key.name);

@@ -33,7 +33,7 @@ impl HttpConnector for BoundedConnector {
         // only if there already is a default.
         #[allow(
             deprecated,
-            reason = "ring has no post-quantum algorithms; see docs/decisions/security.md"
+            reason = "ring has no post-quantum algorithms, but builds without cmake"
         )]
         let _installed = rustls::crypto::ring::default_provider().install_default();
         let client = ReqwestConnector::default().connect(options)?;

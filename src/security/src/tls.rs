@@ -78,10 +78,7 @@ fn java_name(suite: &rustls::SupportedCipherSuite) -> String {
 /// Builds the crypto provider, restricted to the cipher suites with these Java names. An empty list
 /// allows all suites.
 fn ring_provider(ciphers: &[String]) -> Result<Arc<CryptoProvider>, TlsError> {
-    #[expect(
-        deprecated,
-        reason = "see docs/decisions/security.md for why it is ring"
-    )]
+    #[expect(deprecated, reason = "the module's comment says why it is ring")]
     let mut crypto = provider::default_provider();
 
     // Every client supports one of these key exchange groups. P-384 is omitted because it would let
