@@ -1,5 +1,5 @@
 //! The dependency rules of the workspace, which let it build in parts. See
-//! `docs/decisions/builds.md`.
+//! `docs/internals/builds.md`.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Random moves of partitions between shards (docs/decisions/placement.md), for standalone and
+//! Random moves of partitions between shards (docs/scaling.md), for standalone and
 //! cluster histories.
 
 use tailwater_broker::Broker;

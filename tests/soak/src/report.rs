@@ -13,8 +13,8 @@ use crate::scheduler::SchedulerStats;
 
 const MIB: u64 = 1 << 20;
 
-/// Memory allowed per connection in addition to `--memory`, as specified in
-/// docs/decisions/flags.md: half a small frame, read-ahead data, a small response and the
+/// Memory allowed per connection in addition to `--memory`, which is documented in
+/// docs/tuning.md: half a small frame, read-ahead data, a small response and the
 /// connection's task.
 const CONNECTION_BYTES: u64 = 48 * 1024;
 

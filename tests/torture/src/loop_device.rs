@@ -14,7 +14,7 @@ use crate::failure::{Failure, fail};
 use crate::volume::FileSystem;
 
 /// The kind of write cache that the device reports. The broker chooses between DSYNC writes and
-/// fdatasync by it (see docs/decisions/durable-writes.md).
+/// fdatasync by it (see docs/internals/storage.md).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WriteCache {
     /// A volatile cache with FUA (force unit access). Loop devices have no FUA, so only sysfs says

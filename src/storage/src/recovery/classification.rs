@@ -29,7 +29,7 @@
 //!   durable.
 //!
 //! The functions in this module decide the two cases that have more than one result.
-//! docs/testing.md lists the tests.
+//! The tests are in `src/storage/tests/storage/`.
 
 /// Recovery's classification of invalid data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,5 +1,5 @@
 //! Memory limits of the built broker under overload. Resident memory must stay within `--memory`
-//! plus the overhead documented in `docs/decisions/flags.md`, backpressure must show in the
+//! plus the overhead documented in `docs/tuning.md`, backpressure must show in the
 //! counters, and well-behaved clients must not be rejected.
 
 use std::fs;

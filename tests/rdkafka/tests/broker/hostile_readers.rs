@@ -19,7 +19,7 @@ const MIB: u64 = 1 << 20;
 const MEMORY_BYTES: u64 = 64 * MIB;
 
 /// The allowed memory per connection outside `--memory`, for its task and allocator buffers. See
-/// `docs/decisions/flags.md`.
+/// `docs/tuning.md`.
 const CONNECTION_BYTES: u64 = 32 * 1024;
 
 const READERS: usize = 1_000;

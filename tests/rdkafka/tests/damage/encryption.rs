@@ -1,5 +1,5 @@
 //! The run with encryption at rest. To locate the live bytes, it decrypts the files as
-//! `docs/decisions/encryption.md` describes, without the storage crate.
+//! `docs/internals/storage.md` describes, without the storage crate.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
 //! Steps that move a topic's partitions between the shards of its nodes
-//! (docs/decisions/placement.md). The topic's `shard.width` must be 0.
+//! (docs/scaling.md). The topic's `shard.width` must be 0.
 
 use std::cell::Cell;
 use std::rc::Rc;

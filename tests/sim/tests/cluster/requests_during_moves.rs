@@ -1,5 +1,5 @@
 //! Share groups, and requests other than produces and fetches, while their partition moves between
-//! shards (docs/decisions/placement.md).
+//! shards (docs/scaling.md).
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -1,5 +1,5 @@
 //! Shows that the named scenarios detect a violation of each safety rule of
-//! `docs/decisions/replication.md`.
+//! `docs/internals/replication.md`.
 
 use std::panic::catch_unwind;
 

@@ -1,4 +1,4 @@
-//! Mirrored partitions move between shards (docs/decisions/placement.md).
+//! Mirrored partitions move between shards (docs/scaling.md).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Tiered partitions and their followers move between shards (docs/decisions/placement.md).
+//! Tiered partitions and their followers move between shards (docs/scaling.md).
 
 use tailwater_shards::Counter;
 use tailwater_sim::BucketFault;

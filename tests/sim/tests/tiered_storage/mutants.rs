@@ -1,5 +1,5 @@
 //! Shows that the scenarios detect a violation of each ordering rule of
-//! `docs/decisions/tiered-storage.md`.
+//! `docs/internals/bucket.md`.
 
 use std::panic::catch_unwind;
 
