@@ -3,6 +3,11 @@
 //! An unprivileged process cannot mount its own tmpfs, so the directories are in `/dev/shm`. The
 //! owner holds a lock on its directory, which the kernel releases however the process ends. An
 //! unlocked directory is therefore stale.
+//!
+//! A process ID in the name would not show whether the owner is alive, because containers that
+//! share `/dev/shm` have different process IDs. The ordinary storage engine runs in the directory,
+//! so that tests exercise the production code. It does without `O_DIRECT`, which tmpfs rejects
+//! before Linux 6.6.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;

@@ -1,4 +1,6 @@
 //! Waiting on an epoll instance with a timeout in nanoseconds, on any kernel.
+//!
+//! `epoll_pwait2` would need Linux 5.11 and a newer seccomp profile than many systems have.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;

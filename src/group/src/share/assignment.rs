@@ -19,6 +19,9 @@
 //!   member has confirmed them.
 //!
 //! Only the assignments are stored. After a reload they are the first targets, and unconfirmed.
+//!
+//! Giving every partition two members would also leave none unread, but would double the sessions'
+//! partitions all the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -9,6 +9,14 @@
 //! The `state` module stores which records of each partition are finished; to *initialize* a
 //! partition is to create that state. `window` is the state machine with which a partition's leader
 //! locks and delivers records.
+//!
+//! Kafka keeps the delivery state in a separate share coordinator, so that a reset or a deletion
+//! takes several steps that can each fail. Here the group coordinator stores it, and either is one
+//! batch. FindCoordinator returns that coordinator for a share key, and it serves Kafka's five
+//! state APIs. The cost is that all acknowledgements of a group go through one partition of
+//! `__consumer_offsets`. Deltas are written only at `share.version=2`, when all nodes can read
+//! them. The state includes the log's leader epoch, so that after an unclean election the offsets
+//! beyond the divergence count as undelivered.
 
 mod assignment;
 #[cfg(test)]

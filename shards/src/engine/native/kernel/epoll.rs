@@ -12,9 +12,6 @@
 //!
 //! Limits: one interest per socket operation, and [`EVENTS_MAX`] events per poll; further events
 //! are returned by the next poll.
-//!
-//! epoll counts timeouts in milliseconds, so `ppoll` sleeps for the remaining fraction.
-//! `epoll_pwait2` would need Linux 5.11 and a newer seccomp profile than many systems have.
 
 use std::cell::{Cell, RefCell};
 use std::io;
