@@ -21,6 +21,7 @@ pytest.register_assert_rewrite(
     "system.gateways",
     "system.links",
     "system.mirroring",
+    "system.released",
     "system.services",
     "system.tiered",
 )

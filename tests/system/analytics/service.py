@@ -22,11 +22,11 @@ class AnalyticsService(ServicesProcess):
     NAMES = ("console", "registry", "analytics")
     FATAL = "panic in a service"
 
-    def __init__(self, broker, *flags, ca=None):
+    def __init__(self, broker, *flags, ca=None, directory=None):
         super().__init__(broker, self.NAMES, *flags, ca=ca)
         self.console, self.registry, self.url = self.urls.values()
         self.postgres_port, self.root = free_port(), broker.root
-        self.directory, self.secrets = self.log.with_suffix(""), broker.work / "secrets"
+        self.directory, self.secrets = directory or self.log.with_suffix(""), broker.work / "secrets"
         self.secrets.mkdir(exist_ok=True)
         self.flags += [
             "--analytics-postgres",
