@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import math
 import os
 import shutil
 import socket
@@ -24,12 +25,14 @@ RESULT_TIMEOUT_S, RECORDED_AFTER_S = 120, 3
 COMPRESSION = {CompressionParameter.compression_level: 19, CompressionParameter.window_log: 27}
 
 
-def without_additions(found, expected):
-    """Removes the members of objects that `expected` lacks, because a later build may add fields to a response."""
+def comparable(found, expected):
+    """Removes the harmless differences from `expected`: the fields that a later build has added, and rounding errors."""
+    if isinstance(found, float) and isinstance(expected, float) and math.isclose(found, expected, abs_tol=2e-6):
+        return expected
     if isinstance(found, dict) and isinstance(expected, dict):
-        return {key: without_additions(value, expected[key]) for key, value in found.items() if key in expected}
+        return {key: comparable(value, expected[key]) for key, value in found.items() if key in expected}
     if isinstance(found, list) and isinstance(expected, list) and len(found) == len(expected):
-        return list(map(without_additions, found, expected))
+        return list(map(comparable, found, expected))
     return found
 
 
@@ -129,7 +132,7 @@ class Release:
             readings[label] = found
             self.save()
 
-        assert without_additions(found, readings[label]) == readings[label], f"{label!r} differs from {self.file}"
+        assert comparable(found, readings[label]) == readings[label], f"{label!r} differs from {self.file}"
         return found
 
     def eventually(self, label, read):
@@ -140,7 +143,7 @@ class Release:
             nonlocal found
             previous, found = found, as_json(read())
             if label in readings:
-                return without_additions(found, readings[label]) == readings[label]
+                return comparable(found, readings[label]) == readings[label]
             if found == previous:
                 return True
             # No event says that a result is final, and there is no expected one yet.

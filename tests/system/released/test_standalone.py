@@ -99,7 +99,7 @@ def read_credentials(broker):
 
 def write_secure(release):
     broker = release.deploy(Broker).start_secure()
-    broker.command("produce", "orders", "stored")
+    broker.cli.run("produce", "orders", "stored", *broker.admin_flags)
 
 
 def test_secure_directory(release):
@@ -108,6 +108,6 @@ def test_secure_directory(release):
     stored = read_credentials(broker)
 
     broker.start()
-    broker.command("produce", "orders", "continued")
+    broker.cli.run("produce", "orders", "continued", *broker.admin_flags)
     assert broker.command("consume", "orders", "-o", "start:end").split() == ["stored", "continued"]
     assert read_credentials(broker) == stored

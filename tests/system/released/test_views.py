@@ -7,6 +7,7 @@ import contextlib
 import datetime
 import json
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -136,19 +137,22 @@ def write_inputs(views, ids, customers):
     produce(broker, "payments", [{"id": number - 1, "at": at(number)} for number in ids if number % 4 == 0])
 
 
-def read(views, selected):
+def read_view(views, name):
+    status = views.caught_up(name)
+    latest = {message.key(): message.value() for message in messages(views.service.broker, name)}
+    values = filter(None, latest.values())
+    rows = [value.hex() if name == "in_avro" else list(json.loads(value).values()) for value in values]
+    return {
+        "rows": sorted(rows, key=json.dumps),
+        "counts": [status.get(key, 0) for key in ("records_late", "records_rejected", "failed_rows")],
+    }
+
+
+def read(views, names):
     """Returns the rows of each view, and the lookups that the state answers."""
-    found = {}
-    for name in selected:
-        status = views.caught_up(name)
-        latest = {message.key(): message.value() for message in messages(views.service.broker, name)}
-        rows = [value.hex() if name == "in_avro" else json.loads(value) for value in latest.values() if value]
-        found[name] = {
-            "rows": sorted((list(row.values()) if isinstance(row, dict) else row for row in rows), key=json.dumps),
-            "counts": [status.get(key, 0) for key in ("records_late", "records_rejected", "failed_rows")],
-        }
-    found["lookups"] = [views.request("GET", f"/{path}").ok()["rows"] for path in LOOKUPS]
-    return found
+    with ThreadPoolExecutor(6) as pool:
+        found = dict(zip(names, pool.map(lambda name: read_view(views, name), names)))
+    return found | {"lookups": [views.request("GET", f"/{path}").ok()["rows"] for path in LOOKUPS]}
 
 
 def start(release):
@@ -187,10 +191,10 @@ def write(release):
     views.service.kill()
 
 
-@pytest.mark.parametrize("source", ["local store", "state topics"], ids=lambda source: source.replace(" ", "_"))
+@pytest.mark.parametrize("source", ["local_store", "state_topics"])
 def test_views_continue(release, source):
     release.open("views", write)
-    if source == "state topics":
+    if source == "state_topics":
         shutil.rmtree(ROOT / "analytics")
     views, stored = start(release), release.notes["views"]
     release.eventually("stored", lambda: read(views, stored))
