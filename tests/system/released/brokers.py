@@ -65,6 +65,12 @@ def start_analytics(broker, *flags):
     return AnalyticsService(broker, *flags, directory=broker.work / "analytics").start()
 
 
+def when_running(broker, send):
+    """Returns the body of a request to a job. Its stored status says that it runs even before it has started again."""
+    response = broker.wait("the job is running", lambda: (response := send()).status != 503 and response)
+    return response.ok()
+
+
 def produce(broker, topic, values, **options):
     broker.produce(topic, values, timestamp=START_MS, **options)
 

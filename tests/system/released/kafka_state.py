@@ -341,7 +341,8 @@ class KafkaState:
         }
 
     def check(self):
-        self.release.same(f"{self.name}: stored", self.read())
+        # The high watermark of a new leader can be behind at first.
+        self.release.eventually(f"{self.name}: stored", self.read)
 
     def continue_writing(self):
         broker, name = self.broker, self.name

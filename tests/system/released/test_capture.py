@@ -113,6 +113,6 @@ def test_capture_continues(release):
 
     shop.sql("DELETE FROM orders WHERE id = 2; INSERT INTO notes VALUES ('second')")
     shop.sql("INSERT INTO orders (id, email, paid) VALUES (4, 'b@example.com', true)")
-    found = release.same("continued", read(broker))
+    found = release.eventually("continued", lambda: read(broker))
     assert [found[table]["operations"] for table in TABLES] == ["rru~cdc", "rc"]
     broker.cli.run("cdc", "verify", "shop")

@@ -47,4 +47,4 @@ def test_killed_cluster(release):
     expected = records(cluster, state.ledger)
     for node in cluster.running():
         cluster.move_leader(state.ledger, 0, node)
-        assert records(cluster, state.ledger) == expected, f"the replica of {node} differs"
+        cluster.wait(f"{node} serves the same records", lambda: records(cluster, state.ledger) == expected)

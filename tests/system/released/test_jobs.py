@@ -8,7 +8,7 @@ from deltalake import DeltaTable
 from system.analytics.indexes import Indexes
 from system.analytics.modules import copying_module
 from system.released import catalog
-from system.released.brokers import Broker, produce, start_analytics, values
+from system.released.brokers import Broker, produce, start_analytics, values, when_running
 from system.released.release import ROOT
 
 LAKE, LOG = ROOT / "lake", ROOT / "logs/app.log"
@@ -90,6 +90,10 @@ class Jobs:
         jobs = [self.service.request("GET", f"/v1/{path}").ok() for path in JOBS]
         return [{key: job[key] for key in ("id", "owner", "spec")} for job in jobs]
 
+    def search(self, query="", **options):
+        found = when_running(self.broker, lambda: self.indexes.search("orders", query, **options))
+        return [hit["offset"] for hit in found["hits"]]
+
     def outputs(self):
         parquet = [pyarrow.parquet.read_table(file) for file in LAKE.glob("parquet/item=*/*.parquet")]
         return {
@@ -100,8 +104,8 @@ class Jobs:
             },
             **{name: rows(self.catalog.read(name)) for name in ("iceberg", "iceberg_merged")},
             "parquet": sorted(row for table in parquet for row in rows(table)),
-            "words": sorted(self.indexes.offsets("orders", "item:lamp AND price:>1")),
-            "vectors": self.indexes.offsets("orders", mode="semantic", vector=[0, 1]),
+            "words": sorted(self.search("item:lamp AND price:>1")),
+            "vectors": self.search(mode="semantic", vector=[0, 1]),
         }
 
     def check_stored(self, release):

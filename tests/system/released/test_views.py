@@ -8,11 +8,12 @@ import datetime
 import json
 import shutil
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 
 from system.analytics.processors import Processors
-from system.released.brokers import Broker, messages, produce, start_analytics
+from system.released.brokers import Broker, messages, produce, start_analytics, when_running
 from system.released.clock import START_S
 from system.released.release import ROOT
 
@@ -152,7 +153,8 @@ def read(views, names):
     """Returns the rows of each view, and the lookups that the state answers."""
     with ThreadPoolExecutor(6) as pool:
         found = dict(zip(names, pool.map(lambda name: read_view(views, name), names)))
-    return found | {"lookups": [views.request("GET", f"/{path}").ok()["rows"] for path in LOOKUPS]}
+    lookups = [when_running(views.service.broker, partial(views.request, "GET", f"/{path}")) for path in LOOKUPS]
+    return found | {"lookups": [lookup["rows"] for lookup in lookups]}
 
 
 def start(release):
@@ -195,7 +197,7 @@ def write(release):
 def test_views_continue(release, source):
     release.open("views", write)
     if source == "state_topics":
-        shutil.rmtree(ROOT / "analytics")
+        shutil.rmtree(ROOT / "analytics/state")
     views, stored = start(release), release.notes["views"]
     release.eventually("stored", lambda: read(views, stored))
 
