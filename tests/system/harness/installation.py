@@ -1,7 +1,7 @@
 """Installs what the system tests need into a cache that is kept between runs, and prints the virtual environment.
 
 python3 -m system.harness.installation         everything
-python3 -m system.harness.installation base    only pytest and the Kafka clients
+python3 -m system.harness.installation base    only what .ci/run needs
 """
 
 import hashlib
@@ -156,7 +156,8 @@ def jar(artifact):
 
 
 def install_base():
-    """Installs what the suites of the default edition need."""
+    """Installs what the suites of the default edition and the suite `released` need."""
+    run(TESTS / "tools", "postgresql", "cc", "unshare")
     run(TESTS / "tools", "venv", "java", "mvn", "node", "npm", "go", "kcat", "chromium", "openssl", "curl", "ip")
     run(TESTS / "clients/install")
     once(VENV.name, [BASE_REQUIREMENTS], python(BASE_REQUIREMENTS))
@@ -168,18 +169,15 @@ def install_rest():
     run(
         TESTS / "tools",
         "psql",
-        "postgresql",
         "mariadb-install-db",
         "my_print_defaults",
         "pt-online-schema-change",
         "mosquitto",
         "mosquitto_pub",
         "redis-server",
-        "cc",
         "pkg-config",
         "libssl-dev",
         "python3-dev",
-        "unshare",
     )
     once(VENV.name, [REQUIREMENTS], python(REQUIREMENTS))
     once("node", [SERVICES / "node/package-lock.json"], node(SERVICES / "node"))
