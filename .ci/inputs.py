@@ -74,6 +74,7 @@ SUITES = {
     "edge": Suite(tested=("edge",), reads=("examples/edge/*",), is_full_edition=True),
     "analytics": Suite(tested=("analytics",), reads=("examples/cdc/*", "examples/processing/*"), is_full_edition=True),
     "analytics/test_pipelines_mistakes.py": Suite(reads=("docs/pipelines.md",), is_full_edition=True),
+    "readme/test_snippets.py": Suite(parts=("settings",), reads=("docs/*.md",)),
     "deploy": Suite(reads=("packaging/*", ".github/*", "docs/operator.md"), is_full_edition=True),
     "readme": Suite(tested=("cli",), reads=("README.md", "docs/tutorials/*", "docs/SUMMARY.md"), is_full_edition=True),
 }

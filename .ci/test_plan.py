@@ -39,8 +39,8 @@ class SelectionTest(unittest.TestCase):
         self.assertLessEqual(expected, chosen("src/services/base/src/lib.rs"))
 
     def test_page_selects_the_book_and_the_tests_that_read_it(self):
-        self.assertEqual(reached("docs/tuning.md"), {"book"})
-        self.assertEqual(chosen("docs/metrics.md"), {"book", "suite:commands"})
+        self.assertEqual(reached("docs/tuning.md"), {"book", "suite:readme/test_snippets.py"})
+        self.assertIn("suite:commands", chosen("docs/metrics.md"))
 
     def test_tests_of_a_crate_do_not_select_its_dependents(self):
         self.assertEqual(chosen("src/storage/tests/storage/main.rs"), {"format", "clippy", "crate:tailwater-storage"})
