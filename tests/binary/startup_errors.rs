@@ -98,7 +98,7 @@ fn rejects_root_file_with_newer_format() {
     used.assert_startup_fails(&used.options(), &["root", "feature bit 7"]);
     fs::write(&root, &good).expect("written");
     disk::patch_header(&root, header::VERSION, 99);
-    used.assert_startup_fails(&used.options(), &["root", "format 99"]);
+    used.assert_startup_fails(&used.options(), &["root", "format version 99"]);
     fs::write(&root, &good).expect("written");
     used.still_serves();
 }
