@@ -432,3 +432,26 @@ def test_state_is_kept_if_only_the_planners_spelling_differs(broker, cli, views)
 
     broker.produce(topic, [{"g": "a", "x": 1}])
     assert views.rows(name) == [["a", 11]]
+
+
+def test_earlier_skip_deleted_does_not_allow_a_rebuild_for_another_planner(broker, cli, views):
+    broker.produce(topic := broker.topic(), [{"g": "a", "x": 10}])
+    name = views.create(sql=f"SELECT g, sum(x) FROM {topic} GROUP BY g", ttl_ms=3_600_000)
+    for _ in range(2):
+        edit_ledger(broker, cli, views, name, *OTHER_OPERATOR)
+        views.wait_for_state(name, "failed", "--skip-deleted")
+        cli.run("views", "resume", name, "--skip-deleted")
+        assert views.rows(name) == [["a", 10]]
+
+
+def test_rebuild_for_another_planner_keeps_the_closed_windows(broker, cli, views):
+    broker.produce(topic := broker.topic(), [{"x": 1, "at": "2024-01-01T00:00:00Z"}])
+    windows = f"FROM tumble({topic}, at, interval '10 seconds') GROUP BY window_start EMIT ON WINDOW CLOSE"
+    name = views.create(sql=f"SELECT sum(x) {windows}", lateness_ms=0, idle_timeout_ms=3000)
+    views.wait(name, lambda status: status["records_written"] == 1)
+
+    edit_ledger(broker, cli, views, name, *OTHER_OPERATOR)
+    views.wait_for_state(name, "failed", "--skip-deleted")
+    cli.run("views", "resume", name, "--skip-deleted")
+    cli.run("views", "status", name, "--wait")
+    assert views.rows(name) == [[1]]

@@ -372,6 +372,17 @@ impl Dataflow {
         self.needs_saving |= self.has_work();
     }
 
+    /// Reads when each partition had its last row, from the state of another plan with the same
+    /// inputs. This dataflow must never start, and only serves [`Dataflow::inherit_silence`].
+    ///
+    /// # Errors
+    /// The store has failed.
+    pub fn load_silence(&mut self, store: &StateStore) -> Result<()> {
+        let stored: Option<Progress> = store.load(PROGRESS_KEY)?;
+        self.progress.origins = stored.unwrap_or_default().origins;
+        Ok(())
+    }
+
     /// Counts each partition as silent since `other` had its last row. This dataflow must have just
     /// read the same records again, which would otherwise restart the idle timeouts.
     pub fn inherit_silence(&mut self, other: &Self) {

@@ -15,7 +15,7 @@ use crate::progress::Progress;
 use crate::{Dataflow, Namespace, Result, StateStore};
 
 /// The version of the operators' keys and values.
-const STATE_VERSION: u32 = 4;
+pub(crate) const STATE_VERSION: u32 = 4;
 /// The operators that have no state while the dataflow has no unfinished work.
 const STATELESS: [&str; 9] = [
     "Check", "Filter", "Hop", "Pacing", "Project", "Result", "Stream", "Union", "Unnest",

@@ -16,6 +16,7 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use crate::dataflow::PROGRESS_KEY;
+use crate::layout::STATE_VERSION;
 use crate::node::Node;
 use crate::progress::Progress;
 use crate::{Dataflow, Result, StateStore};
@@ -23,6 +24,7 @@ use crate::{Dataflow, Result, StateStore};
 /// The operators that have written some state, in the order of their key prefixes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredLayout {
+    state_version: u32,
     /// The operators up to the last one that has state.
     body: Vec<StoredOperator>,
     /// The stateless operators above the body.
@@ -172,6 +174,7 @@ impl Dataflow {
 
         let (body, tail) = self.nodes.split_at(self.body().len());
         StoredLayout {
+            state_version: STATE_VERSION,
             body: body.iter().map(describe).collect(),
             tail: tail.iter().map(describe).collect(),
             key: self.key.clone(),

@@ -155,8 +155,8 @@ impl StoredTable {
     pub(super) fn has_rows_of(&self, old: &Self) -> QueryResult<bool> {
         Ok(self.is_append_only == old.is_append_only
             && self.closing_column == old.closing_column
-            && self.columns()?.arrow().fields().len() == old.columns()?.arrow().fields().len()
-            && self.reads_rows_of(old)?)
+            && self.reads_rows_of(old)?
+            && old.reads_rows_of(self)?)
     }
 
     /// Returns whether the records that a query has read from the table `old` still count, as far as

@@ -97,16 +97,22 @@ impl Version {
         store: &mut StateStore,
     ) -> Result<Self, JobError> {
         let mut plan = definition.plan.clone();
-        let query = environment.compile(&mut plan)?;
+        let mut query = environment.compile(&mut plan)?;
 
         // An unusable version keeps its stored plan, which describes the rows that it still serves.
         let has_operators = definition.is_state_usable(&query.dataflow, store);
+        let has_same_inputs = plan.inputs == definition.plan.inputs;
         let is_state_usable = has_operators.map_err(failed)?
-            && plan.inputs == definition.plan.inputs
+            && has_same_inputs
             && plan.result.has_rows_of(&definition.plan.result)?;
         if is_state_usable {
             definition.plan = plan;
             definition.set_operators(&query.dataflow);
+        } else if has_same_inputs {
+            let loaded = store.within(definition.namespace, |store| {
+                query.dataflow.load_silence(store)
+            });
+            loaded.map_err(failed)?;
         }
 
         Ok(Self {

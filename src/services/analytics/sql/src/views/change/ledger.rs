@@ -137,6 +137,8 @@ pub(in crate::views) struct Ledger {
     pub(in crate::views) garbage: Vec<Namespace>,
     pub(in crate::views) failed_replacement: Option<Failure>,
     pub(in crate::views) failed_widening: Option<Failure>,
+    /// The revision of the job's settings at which a build first could not use the current state.
+    pub(in crate::views) unusable_since: Option<i64>,
 }
 
 impl Ledger {
@@ -147,6 +149,7 @@ impl Ledger {
             garbage: Vec::new(),
             failed_replacement: None,
             failed_widening: None,
+            unusable_since: None,
         }
     }
 
@@ -180,6 +183,7 @@ impl Ledger {
             let version = self.current.plan.result.version + 1;
             self.garbage = vec![self.current.namespace];
             self.current = change.successor;
+            self.unusable_since = None;
 
             let result = &mut self.current.plan.result;
             result.version = version;

@@ -99,12 +99,7 @@ pub(in crate::views) fn migrate(
 ) -> Result<Planned, JobError> {
     let mut plan = current.plan.clone();
     let query = environment.compile(&mut plan)?;
-    let mut successor = current.successor(plan, &query.dataflow);
-
-    let setup = &environment.context.setup;
-    let mut topics = successor.plan.inputs.iter();
-    let is_accepted = topics.any(|topic| setup.accepted_start(topic).is_some());
-    successor.start = faithful_rebuild_start(environment, current, &successor.plan, is_accepted)?;
+    let successor = current.successor(plan, &query.dataflow);
     Ok(change_to(successor, Method::Rebuild, Cause::Drift))
 }
 
@@ -159,7 +154,8 @@ pub(in crate::views) fn widen(
 }
 
 /// Finds where a rebuild starts that no user has asked for. It fails if the rebuild would change
-/// the view's earlier results, unless a user has accepted that by resuming with `--skip-deleted`.
+/// the view's earlier results, unless that `is_accepted`: a user has resumed the view with
+/// `--skip-deleted`.
 pub(in crate::views) fn faithful_rebuild_start(
     environment: &Environment,
     current: &Definition,
@@ -178,7 +174,7 @@ pub(in crate::views) fn faithful_rebuild_start(
         ));
     }
 
-    let start = rebuild_start(environment, current, plan)?;
+    let start = rebuild_start(environment, current, plan, is_accepted)?;
     if let Some(topic) = start.incomplete_topics.first() {
         return Err(JobError::Fatal(format!(
             "the query's earlier results would change too, and retention or compaction has \
@@ -197,12 +193,13 @@ pub(in crate::views) struct RebuildStart {
     pub(in crate::views) incomplete_topics: Vec<String>,
 }
 
-/// Finds where a rebuild with `plan` starts. A topic does not count as incomplete if a user has
-/// accepted its losses.
+/// Finds where a rebuild with `plan` starts. With `allows_accepted_losses`, a topic does not count
+/// as incomplete if a user has accepted its losses.
 pub(in crate::views) fn rebuild_start(
     environment: &Environment,
     current: &Definition,
     plan: &ViewPlan,
+    allows_accepted_losses: bool,
 ) -> Result<RebuildStart, JobError> {
     let setup = &environment.context.setup;
     let mut client = block_on(environment.session.connect())?;
@@ -211,7 +208,9 @@ pub(in crate::views) fn rebuild_start(
     for name in &plan.inputs {
         let mut positions = block_on(TopicSnapshot::load(&mut client, name))?.start_offsets();
         let earlier = current.start.get(name);
-        let accepted = setup.accepted_start(name);
+        let accepted = setup
+            .accepted_start(name)
+            .filter(|_| allows_accepted_losses);
         let offset_in = |offsets: Option<&Offsets>, partition: &i32| {
             offsets
                 .and_then(|offsets| offsets.get(partition))

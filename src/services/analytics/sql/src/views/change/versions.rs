@@ -78,17 +78,16 @@ impl Versions {
         };
         if current.is_state_usable {
             current.start(store)?;
-        } else {
-            // The change may rely on that state. It is planned again, as a rebuild.
-            let is_replay = |change: &Change| change.method == Method::Replay;
-            if ledger.change.as_ref().is_some_and(is_replay) {
-                ledger.discard_change();
+            let was_unusable = ledger.unusable_since.take().is_some();
+            if was_unusable || current.definition.operators != ledger.current.operators {
+                ledger.current = current.definition.clone();
                 ledger.save(store).map_err(failed)?;
             }
-        }
-
-        if current.definition.operators != ledger.current.operators {
-            ledger.current = current.definition.clone();
+        } else if ledger.unusable_since.is_none() {
+            // A change may rely on that state, so it is planned again.
+            ledger.discard_change();
+            ledger.failed_widening = None;
+            ledger.unusable_since = Some(environment.context.setup.revision());
             ledger.save(store).map_err(failed)?;
         }
 
@@ -183,7 +182,8 @@ impl Versions {
                 "a rebuild has failed: {}",
                 failure.reason
             ))),
-            None => planning::migrate(environment, &self.current.definition),
+            None => planning::migrate(environment, &self.current.definition)
+                .and_then(|planned| self.with_rebuild_start(environment, planned)),
         };
         match planned {
             Ok(planned) => self.adopt(planned, store),
@@ -300,13 +300,34 @@ impl Versions {
         store: &mut StateStore,
     ) -> Result<Planned, JobError> {
         let has_failed_rows = self.current.failed_rows(store)?.is_some();
-        let mut planned = planning::replace(environment, &self.current, has_failed_rows)?;
+        let planned = planning::replace(environment, &self.current, has_failed_rows)?;
+        self.with_rebuild_start(environment, planned)
+    }
 
-        if let Planned::Successor(change) = &mut planned
-            && change.method == Method::Rebuild
-        {
-            let current = &self.current.definition;
-            let start = planning::rebuild_start(environment, current, &change.successor.plan)?;
+    /// Finds where a replacement or a migration starts to read, if it is a rebuild.
+    fn with_rebuild_start(
+        &mut self,
+        environment: &Environment,
+        mut planned: Planned,
+    ) -> Result<Planned, JobError> {
+        let Planned::Successor(change) = &mut planned else {
+            return Ok(planned);
+        };
+        let current = &self.current.definition;
+        let plan = &change.successor.plan;
+
+        if let Some(revision) = self.ledger.unusable_since {
+            // The user did not expect a rebuild, and an earlier `--skip-deleted` had another cause.
+            let setup = &environment.context.setup;
+            let mut topics = plan.inputs.iter();
+            let is_accepted = setup.revision() != revision
+                && topics.any(|topic| setup.accepted_start(topic).is_some());
+            change.successor.start =
+                planning::faithful_rebuild_start(environment, current, plan, is_accepted)?;
+        } else if change.method == Method::Rebuild {
+            let allows_accepted_losses = true;
+            let start =
+                planning::rebuild_start(environment, current, plan, allows_accepted_losses)?;
             change.successor.start = start.positions;
             if let Some(topic) = start.incomplete_topics.first() {
                 self.warning = Some(format!(
