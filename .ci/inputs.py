@@ -56,7 +56,9 @@ class Suite:
 GATEWAYS = ("mqtt", "amqp", "redis", "grpc", "graphql")
 SUITES = {
     "clients": Suite(tested=("node",), reads=("perf/openmessaging/*",)),
-    "differential": Suite(tested=("node",)),
+    "differential": Suite(
+        parts=("server", "wire", "record", "broker", "partition", "metadata", "group", "transaction")
+    ),
     "released": Suite(tested=(ROOT_CRATE,), is_full_edition=True),
     "security": Suite(parts=("security", "fair-share", "server", "metadata", "node", "admin")),
     "commands": Suite(tested=("cli",), parts=(ROOT_CRATE, "node", "admin"), reads=("docs/metrics.md", "examples/*")),
@@ -109,6 +111,8 @@ def imported_files(root: Path, suite: str) -> tuple[str, ...]:
     """Returns a pattern for a suite's own files, and the modules of other suites that it imports."""
     system = root / "tests/system"
     own = system / suite
+    if not own.exists():
+        raise SystemExit(f"error: .ci/inputs.py lists the suite {suite}, which is not in tests/system")
     found = set(own.rglob("*.py")) if own.is_dir() else {own}
     pending = list(found)
     while pending:
@@ -162,7 +166,8 @@ def all_steps(root: Path, graph: CrateGraph) -> list[Step]:
     steps = [
         Step("format", Scope(patterns=("*.rs", *python.patterns))),
         Step("locks", Scope(patterns=(*manifests, "*/package*.json", "*.go", "*.mod", "*.sum"))),
-        Step("types", python),
+        # A script in Python may have any name.
+        Step("types", python, everything),
         Step("selection", Scope(patterns=(*manifests, "tests/system/*/__init__.py"))),
         Step("cache", Scope()),
         Step("deny", Scope(patterns=manifests)),
@@ -173,7 +178,11 @@ def all_steps(root: Path, graph: CrateGraph) -> list[Step]:
         ),
         Step("clippy", Scope(members, members)),
         Step("clippy-operator", Scope(patterns=("operator/*",)), path_dependencies(root, graph, "operator")),
-        Step("clippy-fuzz", Scope(patterns=("fuzz/*",)), path_dependencies(root, graph, "fuzz")),
+        Step(
+            "clippy-fuzz",
+            Scope(patterns=("fuzz/*", "src/tiered/tests/tiered/golden*")),
+            path_dependencies(root, graph, "fuzz"),
+        ),
     ]
     steps += [crate_step(graph, name) for name in sorted(members - optimized - {"workspace-hack"})]
     steps += [

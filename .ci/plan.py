@@ -11,6 +11,7 @@ import os
 import platform
 import subprocess
 import sys
+import textwrap
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -24,6 +25,7 @@ GENERATED = {".git", "target", "__pycache__", ".pytest_cache", "mermaid.min.js"}
 # The steps that check a kind of file wherever it is, and so say nothing about what else uses the file.
 GENERIC_STEPS = {"format", "locks", "types", "selection", "deny"}
 FILES_SHOWN_MAX = 2
+LINE_WIDTH = 100
 
 
 @dataclass
@@ -84,8 +86,8 @@ class Planner:
         entries = {}
         for file in files:
             path = self.root / file
-            contents = hashlib.sha256(path.read_bytes()).hexdigest()
-            entries[file] = f"{file} {os.access(path, os.X_OK)} {contents}\n".encode()
+            contents = os.fsencode(path.readlink()) if path.is_symlink() else path.read_bytes()
+            entries[file] = os.fsencode(f"{file} {os.access(path, os.X_OK)} {hashlib.sha256(contents).hexdigest()}\n")
 
         inputs: dict[str, list[bytes]] = {step.name: [machine] for step in self.steps}
         for file in files:
@@ -109,13 +111,16 @@ def explain(heading: str, steps: dict[str, list[str]]) -> None:
         print(heading, file=sys.stderr)
     for reasons, names in groups.items():
         rest = f" and {len(reasons) - FILES_SHOWN_MAX} more" if len(reasons) > FILES_SHOWN_MAX else ""
-        print(f"  {' '.join(names)}\n    because of {', '.join(reasons[:FILES_SHOWN_MAX])}{rest}", file=sys.stderr)
+        print(f"  because of {', '.join(reasons[:FILES_SHOWN_MAX])}{rest}:", file=sys.stderr)
+        listing = textwrap.fill(" ".join(names), LINE_WIDTH, break_on_hyphens=False)
+        print(textwrap.indent(listing, "    "), file=sys.stderr)
 
 
 def print_changed(planner: Planner, files: list[str], includes_indirect: bool) -> None:
     selection = planner.select(files)
-    for file in selection.unplaced:
-        print(f"{file} belongs to no step in particular, so it selects all", file=sys.stderr)
+    if selection.unplaced:
+        print("A file that belongs to no step in particular selects all of them.", file=sys.stderr)
+        selection.chosen = dict.fromkeys(selection.chosen, selection.unplaced)
 
     if includes_indirect:
         selection.chosen |= selection.indirect

@@ -39,7 +39,7 @@ class SelectionTest(unittest.TestCase):
         self.assertLessEqual(expected, chosen("src/services/base/src/lib.rs"))
 
     def test_page_selects_the_book_and_the_tests_that_read_it(self):
-        self.assertEqual(reached("docs/tuning.md"), {"book", "suite:readme/test_snippets.py"})
+        self.assertEqual(reached("docs/tuning.md"), {"types", "book", "suite:readme/test_snippets.py"})
         self.assertIn("suite:commands", chosen("docs/metrics.md"))
 
     def test_tests_of_a_crate_do_not_select_its_dependents(self):
@@ -60,9 +60,12 @@ class SelectionTest(unittest.TestCase):
     def test_file_that_a_crate_includes_reaches_its_tests(self):
         for file in PLANNER.files():
             owner = PLANNER.graph.owner(file)
-            if not owner or not file.endswith(".rs"):
+            if not file.endswith(".rs"):
                 continue
-            step = "simulator" if owner.crate in ("tailwater-sim", "tailwater-loom") else f"crate:{owner.crate}"
+            if owner is None:
+                step = {"fuzz": "clippy-fuzz", "operator": "operator"}.get(file.partition("/")[0], "format")
+            else:
+                step = "simulator" if owner.crate in ("tailwater-sim", "tailwater-loom") else f"crate:{owner.crate}"
             source = ROOT / file
             for path in re.findall(r'(?:include_\w+!\(\s*|#\[path = )"(\.\./[^"]+)"', source.read_text()):
                 included = str((source.parent / path).resolve().relative_to(ROOT))
