@@ -177,9 +177,8 @@ def all_steps(root: Path, graph: CrateGraph) -> list[Step]:
             everything,
         ),
         Step("clippy", Scope(members, members)),
-        Step("clippy-operator", Scope(patterns=("operator/*",)), path_dependencies(root, graph, "operator")),
         Step(
-            "clippy-fuzz",
+            "fuzz",
             Scope(patterns=("fuzz/*", "src/tiered/tests/tiered/golden*")),
             path_dependencies(root, graph, "fuzz"),
         ),

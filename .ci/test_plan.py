@@ -63,7 +63,7 @@ class SelectionTest(unittest.TestCase):
             if not file.endswith(".rs"):
                 continue
             if owner is None:
-                step = {"fuzz": "clippy-fuzz", "operator": "operator"}.get(file.partition("/")[0], "format")
+                step = {"fuzz": "fuzz", "operator": "operator"}.get(file.partition("/")[0], "format")
             else:
                 step = "simulator" if owner.crate in ("tailwater-sim", "tailwater-loom") else f"crate:{owner.crate}"
             source = ROOT / file
