@@ -121,5 +121,6 @@ fn stored_layout_does_not_change() {
     let sql = "SELECT l.g, count(*), sum(l.x * 2), min(r.ts) FROM t l JOIN t r ON l.x = r.id \
                GROUP BY l.g";
     let layout = build("bigint", sql).dataflow.stored_layout();
-    assert_eq!(format!("{layout:?}"), "GOLDEN");
+    let stored = format!("{layout:?}");
+    assert_eq!(stored, include_str!("stored_layout.txt").trim_end());
 }
