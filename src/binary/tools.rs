@@ -219,7 +219,10 @@ mod tests {
             let address = service_keys().iter().find(|key| key.name == name);
             assert!(address.is_some_and(|key| key.default.is_some()), "{name}");
             for key in service.keys() {
-                assert_eq!(key.name.split('-').next(), Some(name));
+                // The analytics service also has Kafka Connect's API.
+                let prefix = key.name.split('-').next();
+                let is_connect = name == "analytics" && prefix == Some("connect");
+                assert!(prefix == Some(name) || is_connect, "{}", key.name);
             }
         }
     }
