@@ -65,14 +65,14 @@ impl FileKind {
 
     /// Checks that this build can read a file of this kind with format `version`.
     fn check_version(self, version: u16) -> Result<(), VersionError> {
-        let mut version_max = VERSION;
+        let mut format = StoredFormat::new("the file", VERSION.into());
         if self == FileKind::DataDirMeta {
             if version <= ROOT_VERSION_BASE {
                 return Err(VersionError::Unknown(version));
             }
-            version_max = ROOT_VERSION_BASE + FEATURE_LEVEL_MAX;
+            let version_max = ROOT_VERSION_BASE + FEATURE_LEVEL_MAX;
+            format = StoredFormat::new("the data directory", version_max.into());
         }
-        let format = StoredFormat::new("the file", version_max.into());
         format.check(version.into()).map_err(VersionError::Newer)
     }
 }
@@ -80,7 +80,7 @@ impl FileKind {
 /// The reason why this build cannot read a file's format version.
 #[derive(Debug, thiserror::Error)]
 enum VersionError {
-    #[error("the file has format version {0}, which no release has written; use another directory")]
+    #[error("the data directory has format version {0}, which no release has written")]
     Unknown(u16),
     #[error(transparent)]
     Newer(NewerFormat),
