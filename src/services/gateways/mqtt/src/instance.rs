@@ -78,13 +78,10 @@ impl Instance {
         let Some(will) = &session.will else {
             return Ok(());
         };
-        let Some(authorization) = &will.authorization else {
-            return Ok(());
-        };
 
         let rules = self.environment.rules.current().await?;
         let SessionOwner { client_id, user } = split_session_name(claim.name());
-        if !rules.allows_will(authorization, client_id, &will.message.name) {
+        if !rules.allows_will(&will.authorization, client_id, &will.message.name) {
             tracing::warn!(
                 client_id,
                 user,

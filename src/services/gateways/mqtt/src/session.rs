@@ -288,9 +288,8 @@ pub(crate) struct InFlight {
 pub(crate) struct Will {
     pub(crate) message: Message,
     pub(crate) delay_s: u32,
-    /// What the MQTT rules are applied to again before the will is published. It is `None` if an
-    /// earlier build has stored the will.
-    pub(crate) authorization: Option<WillAuthorization>,
+    /// What the MQTT rules are applied to again before the will is published.
+    pub(crate) authorization: WillAuthorization,
 }
 
 /// The result of [`Session::settle`].

@@ -62,6 +62,20 @@ pub(crate) struct WillAuthorization {
     has_grant: bool,
 }
 
+#[cfg(test)]
+impl WillAuthorization {
+    pub(crate) fn granted() -> Self {
+        Self {
+            requester: Requester {
+                user: "user".into(),
+                roles: Vec::new(),
+                address: std::net::Ipv4Addr::LOCALHOST.into(),
+            },
+            has_grant: true,
+        }
+    }
+}
+
 /// The rules of all users.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct RuleTable {

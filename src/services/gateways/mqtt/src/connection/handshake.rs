@@ -297,7 +297,7 @@ fn authorize_will(
     }
     message.topic = device.authorize_publish(&message.name)?;
     Ok(Some(Box::new(Will {
-        authorization: Some(device.will_authorization(&message.topic)?),
+        authorization: device.will_authorization(&message.topic)?,
         message,
         delay_s: will.will_delay_interval_sec.unwrap_or(0),
     })))

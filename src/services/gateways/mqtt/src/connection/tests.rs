@@ -412,7 +412,7 @@ fn disconnect_changes_the_expiry_and_discards_the_will() {
     for row in rows {
         let (expiry_s, code, new_expiry_s, reason, final_expiry_s, has_will) = row;
         let will = Some(Box::new(Will {
-            authorization: None,
+            authorization: crate::access::WillAuthorization::granted(),
             message: Message::default(),
             delay_s: 0,
         }));

@@ -19,7 +19,7 @@ fn packet_ids_wrap_around_and_skip_those_in_use() {
 fn will_is_due_after_its_delay_or_at_the_end_of_the_session() {
     for (delay_s, expiry_s) in [(2, 5), (5, 2)] {
         let will = Some(Box::new(Will {
-            authorization: None,
+            authorization: crate::access::WillAuthorization::granted(),
             message: Message::default(),
             delay_s,
         }));
@@ -149,7 +149,7 @@ fn settles_the_will_and_the_expiry() {
         let (delay_s, expiry_s, elapsed_ms, is_will_due, has_expired) = row;
         let will = delay_s.map(|delay_s| {
             Box::new(Will {
-                authorization: None,
+                authorization: crate::access::WillAuthorization::granted(),
                 message: Message::default(),
                 delay_s,
             })

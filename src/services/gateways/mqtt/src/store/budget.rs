@@ -173,7 +173,7 @@ mod tests {
                 in_flight: (1..=count).map(|id| published(id, 2, 1 << 40)).collect(),
                 received: (1000..1000 + count).map(id).collect(),
                 will: Some(Box::new(Will {
-                    authorization: None,
+                    authorization: crate::access::WillAuthorization::granted(),
                     message: Message::default(),
                     delay_s: 0,
                 })),
