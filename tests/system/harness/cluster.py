@@ -14,67 +14,12 @@ VOTERS = "1@h1:9093,2@h2:9093,3@h3:9093"
 AUTHORIZER = {"authorizer.class.name": AUTHORIZER_CLASS, "super.users": "User:ANONYMOUS"}
 
 
-class Cluster(Deployment):
-    """Any number of nodes on loopback. A node without --voters is a standalone broker."""
-
-    node_class = Node
-    # The engines and shard counts, which the nodes take in turn. None is the default engine.
-    shapes = (("glommio", 2), ("uring", 1), ("epoll", 3))
-    memory, wal_size = "512MiB", "64MiB"
-    disk_reserve = "64MiB"
+class Brokers(Deployment):
+    """The `nodes` of Tailwater or of Apache Kafka, each a `Broker`, by ID."""
 
     def __init__(self, work):
         super().__init__(work)
         self.nodes = {}
-
-    def node_flags(self):
-        """Returns the flags that all nodes have."""
-        sizes = ["--memory", self.memory, "--wal-size", self.wal_size, "--disk-reserve", self.disk_reserve]
-        return [*sizes, *(word for line in self.setting_lines() for word in ("--set", line))]
-
-    def add(self, node_id, *flags):
-        """Adds a node without starting it."""
-        self.nodes[node_id] = self.node_class(self, node_id, flags)
-        return self.nodes[node_id]
-
-    def add_voters(self, *flags):
-        nodes = [self.add(node_id, "--rack", rack, *flags) for node_id, rack in enumerate("abc", 1)]
-        for node in nodes:
-            node.flags += ["--voters", ",".join(each.voter for each in nodes)]
-        return nodes
-
-    def start(self, *flags):
-        """Starts a cluster of three voters."""
-        for node in self.add_voters(*flags):
-            if self.sasl_bootstrap:
-                sasl = self.sasl_bootstrap if node.id == 1 else free_address()
-                node.listeners = f"PLAINTEXT://{node.address},SASL_PLAINTEXT://{sasl}"
-                node.flags += ["--cluster-secret-file", self.secret_file()]
-            node.start()
-        self.wait_until_replicated()
-        self.say("the cluster has formed")
-        return self
-
-    def start_secure(self, *flags):
-        """Starts three voters with --secure. The first creates the credentials, and the others copy them."""
-        first, *others = self.add_voters("--secure", *flags)
-        first.start()
-        first.wait_for_log("recovered")
-        self.secure = first.data / "secure"
-
-        for node in others:
-            shutil.copytree(self.secure, node.data / "secure")
-            node.start()
-        self.wait_until_replicated()
-        return self
-
-    def secret_file(self):
-        """Returns the argument for --cluster-secret-file."""
-        file = self.work / "cluster.secret"
-        if not file.exists():
-            file.touch(0o600)
-            file.write_text(os.urandom(24).hex())
-        return file
 
     def running(self):
         return [node for node in self.nodes.values() if node.process]
@@ -146,6 +91,65 @@ class Cluster(Deployment):
             f"{name} is created", lambda: self.running()[0].call(19, 5, request)["topics"][0]["error_code"] in (0, 36)
         )
         self.wait(f"all nodes know {name}", lambda: all(node.partitions(name) for node in self.running()))
+
+
+class Cluster(Brokers):
+    """Any number of nodes on loopback. A node without --voters is a standalone broker."""
+
+    node_class = Node
+    # The engines and shard counts, which the nodes take in turn. None is the default engine.
+    shapes = (("glommio", 2), ("uring", 1), ("epoll", 3))
+    memory, wal_size = "512MiB", "64MiB"
+    disk_reserve = "64MiB"
+
+    def node_flags(self):
+        """Returns the flags that all nodes have."""
+        sizes = ["--memory", self.memory, "--wal-size", self.wal_size, "--disk-reserve", self.disk_reserve]
+        return [*sizes, *(word for line in self.setting_lines() for word in ("--set", line))]
+
+    def add(self, node_id, *flags):
+        """Adds a node without starting it."""
+        self.nodes[node_id] = self.node_class(self, node_id, flags)
+        return self.nodes[node_id]
+
+    def add_voters(self, *flags):
+        nodes = [self.add(node_id, "--rack", rack, *flags) for node_id, rack in enumerate("abc", 1)]
+        for node in nodes:
+            node.flags += ["--voters", ",".join(each.voter for each in nodes)]
+        return nodes
+
+    def start(self, *flags):
+        """Starts a cluster of three voters."""
+        for node in self.add_voters(*flags):
+            if self.sasl_bootstrap:
+                sasl = self.sasl_bootstrap if node.id == 1 else free_address()
+                node.listeners = f"PLAINTEXT://{node.address},SASL_PLAINTEXT://{sasl}"
+                node.flags += ["--cluster-secret-file", self.secret_file()]
+            node.start()
+        self.wait_until_replicated()
+        self.say("the cluster has formed")
+        return self
+
+    def start_secure(self, *flags):
+        """Starts three voters with --secure. The first creates the credentials, and the others copy them."""
+        first, *others = self.add_voters("--secure", *flags)
+        first.start()
+        first.wait_for_log("recovered")
+        self.secure = first.data / "secure"
+
+        for node in others:
+            shutil.copytree(self.secure, node.data / "secure")
+            node.start()
+        self.wait_until_replicated()
+        return self
+
+    def secret_file(self):
+        """Returns the argument for --cluster-secret-file."""
+        file = self.work / "cluster.secret"
+        if not file.exists():
+            file.touch(0o600)
+            file.write_text(os.urandom(24).hex())
+        return file
 
     def command(self, *words, at=None, stdin=""):
         """Runs a `tailwater` command as the administrator, and returns its output."""

@@ -47,6 +47,7 @@ class Deployment:
         self.processes = []  # every `Process`, running or not
         self.settings, self.overrides = {}, {}  # the test's broker settings, and those of --set
         self.environment = {}  # variables for the processes that are added later
+        self.data_dirs = {}  # by node ID, the data directories that are not in `work`
         self.secure = None  # the `secure` directory of `serve --secure`
         self.sasl_bootstrap = None  # see `enable_acls`
         self.listeners = {}  # a single broker's addresses besides `bootstrap`, by listener name

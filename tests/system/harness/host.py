@@ -1,16 +1,29 @@
-"""Cgroups and loop devices, with which a test limits what the kernel gives to one process. Both need root."""
+"""Busy processes, cgroups and loop devices, with which a test limits what a process gets. The last two need root."""
 
 import contextlib
 import os
+import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
 from system.harness.deployment import unique
+from system.harness.process import CHILD
 from system.harness.tools import run
 
 CGROUPS = Path("/sys/fs/cgroup")
 IS_CGROUP_V2 = (CGROUPS / "cgroup.controllers").exists()
 CPU_PERIOD_US = 100_000
+
+
+@contextlib.contextmanager
+def busy_host(processes_per_cpu):
+    """Runs processes that compete for all CPUs."""
+    words = [*CHILD, sys.executable, "-S", "-c", "while True: pass"]
+    with contextlib.ExitStack() as stack:
+        for _ in range(processes_per_cpu * os.process_cpu_count()):
+            stack.callback(stack.enter_context(subprocess.Popen(words)).kill)
+        yield
 
 
 class Cgroup:

@@ -3,10 +3,12 @@
 import os
 import subprocess
 
+from system.harness.cluster import Brokers
 from system.harness.deployment import Deployment
 from system.harness.installation import JARS
+from system.harness.node import Broker
 from system.harness.ports import free_address, wait_for_port
-from system.harness.process import TIMEOUT_S, Process
+from system.harness.process import TIMEOUT_S
 
 CLUSTER_ID = "5L6g3nShT-eMCtK--X86sw"
 # The JVM options of Kafka's own start scripts (kafka-server-start.sh, kafka-run-class.sh).
@@ -37,12 +39,13 @@ BASE_SETTINGS = {
 }
 
 
-class KafkaNode(Process):
+class KafkaNode(Broker):
     """A Kafka process with a newly formatted directory, `data`. It has `settings` and those of its deployment."""
 
     def __init__(self, deployment, node_id, settings):
         super().__init__(deployment.work / f"kafka{node_id}.log", deployment.environment)
-        self.data = deployment.work / f"kafka{node_id}"
+        self.cluster, self.id = deployment, node_id
+        self.data = deployment.data_dirs.get(node_id, deployment.work / f"kafka{node_id}")
         self.config = deployment.work / f"kafka{node_id}.properties"
         self.java = ["java", *JVM, "-cp", JARS]
 
@@ -92,14 +95,13 @@ class Kafka(DefaultKafka):
         self.configure({"offsets.topic.num.partitions": 1, "transaction.state.log.num.partitions": 1})
 
 
-class KafkaCluster(Deployment):
+class KafkaCluster(Brokers):
     """Three nodes that are both brokers and controllers, with three replicas of every partition."""
 
     is_tailwater = False
 
     def start(self):
         clients, controllers = ({node_id: free_address() for node_id in (1, 2, 3)} for _ in range(2))
-        self.bootstrap, self.nodes = ",".join(clients.values()), {}
         self.configure(
             {f"{prefix}.replication.factor": 3 for prefix in ("default", "offsets.topic", "transaction.state.log")}
         )
@@ -109,6 +111,7 @@ class KafkaCluster(Deployment):
         for node_id, address in clients.items():
             listeners = f"PLAINTEXT://{address},CONTROLLER://{controllers[node_id]}"
             self.nodes[node_id] = KafkaNode(self, node_id, {"listeners": listeners})
+            self.nodes[node_id].address = address
             self.nodes[node_id].start()
         self.wait("all brokers have joined", lambda: len(self.admin.list_topics(timeout=TIMEOUT_S).brokers) == 3)
         return self

@@ -1,4 +1,4 @@
-"""A Tailwater broker process, and the requests that inspect it."""
+"""A broker process, and the requests that inspect it."""
 
 import base64
 import contextlib
@@ -54,7 +54,36 @@ class Login:
         exchange(f"{final},p={base64.b64encode(bytes(a ^ b for a, b in zip(key, signature))).decode()}")
 
 
-class Node(Process):
+class Broker(Process):
+    """A process of Tailwater or of Apache Kafka. Subclasses set `cluster`, `id` and `address`."""
+
+    def call(self, key, version, request, login=None):
+        """Sends a request on a new connection, and returns the response."""
+        with contextlib.closing(protocol.Connection(self.address, APIS)) as connection:
+            if self.cluster.secure:
+                context = ssl.create_default_context(cafile=self.cluster.ca)
+                connection.socket = context.wrap_socket(connection.socket, server_hostname=self.address.split(":")[0])
+                (login or Login("admin", (self.cluster.secure / "admin.password").read_text().strip())).authenticate(
+                    connection
+                )
+            return connection.call(key, version, request)
+
+    def metadata(self):
+        return self.call(3, 12, {"topics": None})
+
+    def partitions(self, topic=None):
+        """Returns this node's view of the partitions of one or all topics, by (topic, index)."""
+        topics = [each for each in self.metadata()["topics"] if topic in (None, each["name"])]
+        return {(each["name"], state["partition_index"]): state for each in topics for state in each["partitions"]}
+
+    def quorum(self):
+        request = {"topics": [{"topic_name": "__cluster_metadata", "partitions": [{"partition_index": 0}]}]}
+        topics = self.call(55, 2, request)["topics"]
+        state = topics[0]["partitions"][0] if topics else None
+        return state if state and state["error_code"] == 0 else None
+
+
+class Node(Broker):
     """A `tailwater serve` process on loopback. Its files are named after `host`, which defaults to its ID."""
 
     binary = BINARY
@@ -62,7 +91,7 @@ class Node(Process):
     def __init__(self, cluster, node_id, flags, host=None):
         self.cluster, self.id, self.flags, self.host = cluster, node_id, list(flags), host or node_id
         super().__init__(cluster.work / f"h{self.host}.log", {"TAILWATER_LOG": LOG_FILTER, **cluster.environment})
-        self.data = cluster.work / f"h{self.host}"
+        self.data = cluster.data_dirs.get(node_id, cluster.work / f"h{self.host}")
         self.engine, self.shards = cluster.shapes[(node_id - 1) % len(cluster.shapes)]
         self.address, self.cluster_address, self.admin = self.choose_addresses()
         self.listeners, self.voter = self.address, f"{node_id}@{self.cluster_address}"
@@ -90,31 +119,6 @@ class Node(Process):
     def start_and_wait(self, *flags, command="serve"):
         self.start(*flags, command=command)
         self.cluster.wait(f"{self} has started", self.metadata)
-
-    def call(self, key, version, request, login=None):
-        """Sends a request on a new connection, and returns the response."""
-        with contextlib.closing(protocol.Connection(self.address, APIS)) as connection:
-            if self.cluster.secure:
-                context = ssl.create_default_context(cafile=self.cluster.ca)
-                connection.socket = context.wrap_socket(connection.socket, server_hostname=self.address.split(":")[0])
-                (login or Login("admin", (self.cluster.secure / "admin.password").read_text().strip())).authenticate(
-                    connection
-                )
-            return connection.call(key, version, request)
-
-    def metadata(self):
-        return self.call(3, 12, {"topics": None})
-
-    def partitions(self, topic=None):
-        """Returns this node's view of the partitions of one or all topics, by (topic, index)."""
-        topics = [each for each in self.metadata()["topics"] if topic in (None, each["name"])]
-        return {(each["name"], state["partition_index"]): state for each in topics for state in each["partitions"]}
-
-    def quorum(self):
-        request = {"topics": [{"topic_name": "__cluster_metadata", "partitions": [{"partition_index": 0}]}]}
-        topics = self.call(55, 2, request)["topics"]
-        state = topics[0]["partitions"][0] if topics else None
-        return state if state and state["error_code"] == 0 else None
 
     def features(self):
         """Returns the highest supported and the finalized feature levels, each by name."""
