@@ -13,3 +13,13 @@ def cluster(namespace_cluster):
         }
     )
     return namespace_cluster
+
+
+def pytest_terminal_summary(terminalreporter):
+    """Prints the property `outcome` of the tests that record one, so that Kafka's stands beside Tailwater's."""
+    reports = [report for status in ("passed", "failed") for report in terminalreporter.getreports(status)]
+    outcomes = {value for report in reports for name, value in report.user_properties if name == "outcome"}
+    if outcomes:
+        terminalreporter.section("losses and leader changes")
+        for outcome in sorted(outcomes):
+            terminalreporter.line(outcome)
