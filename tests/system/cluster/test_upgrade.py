@@ -1,7 +1,7 @@
 """A rolling upgrade, which tests the promises of docs/stability.md under load.
 
-The old release is the build of tests/old-release. The new one is the current build with `NEW_RELEASE`,
-so that it supports one more level of the metadata format even if no format has changed since.
+The old release is 0.1.0, the build of tests/old-release. The new one is the current build, which supports one more
+level of the metadata format.
 """
 
 import functools
@@ -12,16 +12,13 @@ import pytest
 
 from system import TESTS
 from system.cluster import faults, replicas
-from system.cluster.workload import EVENTS, PARTITIONS, Workload
+from system.cluster.workload import COPIED, EVENTS, PARTITIONS, Workload
 from system.harness.cli import BINARY
 from system.harness.cluster import NamespaceCluster
 from system.links import commands
 
-NEW_RELEASE = "--set=unsafe.test.metadata.level.enable=true"
-# Only a cluster at the new level may create this topic.
-GATED_TOPIC = "__test_metadata_level"
 FORMAT = "tailwater.metadata.version"
-INVALID_CONFIG = 40
+OLD_LEVEL, NEW_LEVEL = 1, 2
 INVALID_UPDATE_VERSION = 95
 # With the default timeouts, an unoptimized build keeps dropping out of ISRs on a busy machine.
 SETTINGS = {
@@ -66,9 +63,6 @@ def old_binary():
 def install(node, is_new):
     """Chooses the release that the node runs from its next startup."""
     node.binary = BINARY if is_new else old_binary()
-    node.flags = [flag for flag in node.flags if flag != NEW_RELEASE]
-    if is_new:
-        node.flags.append(NEW_RELEASE)
 
 
 class Upgrade:
@@ -100,14 +94,6 @@ class Upgrade:
         self.inject(faults.killed, "for its rollback, a node", node)
 
 
-def check_new_level_is_not_usable(cluster, node):
-    topic = {"name": GATED_TOPIC, "num_partitions": 1, "replication_factor": -1}
-    request = {"topics": [topic], "timeout_ms": 10_000}
-    cluster.wait(
-        "the gated topic is rejected", lambda: node.call(19, 5, request)["topics"][0]["error_code"] == INVALID_CONFIG
-    )
-
-
 def check_level_cannot_rise(cluster, upgraded):
     supported, before = upgraded.features()
     update = {"feature": FORMAT, "max_version_level": supported[FORMAT], "upgrade_type": 1}
@@ -135,10 +121,9 @@ def test_upgrade(cluster, deploy, cleanup):
     upgrade = Upgrade(cluster, cleanup.enter_context(deploy("source", NamespaceCluster)))
     last = cluster.controller()
     first, second = cluster.others(last)
-    old_level = last.features()[0][FORMAT]
+    assert [levels[FORMAT] for levels in last.features()] == [OLD_LEVEL, OLD_LEVEL]
     upgrade.upgrade(first)
-    new_level = first.features()[0][FORMAT]
-    assert new_level > old_level
+    assert [levels[FORMAT] for levels in first.features()] == [NEW_LEVEL, OLD_LEVEL]
     upgrade.upgrade(second)
 
     # An upgraded node becomes the controller of an old one.
@@ -150,18 +135,23 @@ def test_upgrade(cluster, deploy, cleanup):
     upgrade.roll_back(rolled_back)
     upgrade.upgrade(last)
     upgrade.upgrade(rolled_back)
-    assert first.features()[1][FORMAT] == old_level
-    check_new_level_is_not_usable(cluster, first)
 
-    cluster.tool("FeatureCommand", "upgrade", f"--feature={FORMAT}={new_level}")
+    # Once all nodes are new, they compare logs and hand leaderships over. A node can still roll back after that.
+    upgrade.inject(faults.stopped, "a leader among new nodes", cluster.leader(COPIED, 0))
+    replicas.restart_all(cluster)
+    controller = cluster.controller()
+    upgrade.roll_back(controller)
+    upgrade.upgrade(controller)
+    assert first.features()[1][FORMAT] == OLD_LEVEL
+
+    cluster.tool("FeatureCommand", "upgrade", f"--feature={FORMAT}={NEW_LEVEL}")
     cluster.wait(
         "all nodes use the new level",
-        lambda: all(node.features()[1][FORMAT] == new_level for node in cluster.running()),
+        lambda: all(node.features()[1][FORMAT] == NEW_LEVEL for node in cluster.running()),
     )
     check_downgrade_is_refused(cluster, second)
     faults.recover(cluster, upgrade.workload)
 
-    cluster.create_topic(GATED_TOPIC, 1)
     for topic in (EVENTS, "orders"):
         upgrade.inject(faults.killed, f"a leader of {topic}", cluster.leader(topic, 0))
     check_downgrade_is_refused(cluster, first)

@@ -1,7 +1,7 @@
 """The life of a cluster under the operator, on real Kubernetes nodes and under load from a stock client.
 
-There is no earlier release yet, so both versions are the current build. The newer one has the test-only feature level
-of cluster/test_upgrade.py.
+Both versions are the current build. The newer one also supports the test-only feature level, which follows the highest
+real one. cluster/test_upgrade.py upgrades from the last release.
 """
 
 import collections
