@@ -121,7 +121,8 @@ pub enum GroupError {
     /// An open transaction has a pending offset for the partition.
     #[error("An open transaction has an offset for this partition. Retry when it has ended.")]
     UnstableOffsetCommit,
-    /// The transaction ended before its offset commit was applied.
+    /// The transaction ended before its offset commit was applied, and that has bumped the
+    /// producer's epoch. A timeout does so.
     #[error("The transaction of these offsets has ended.")]
     TransactionEnded,
     /// The principal is not authorized for the group.
@@ -241,7 +242,7 @@ impl GroupError {
             // Clients do not retry a commit that fails with this code.
             GroupError::CommitLimitReached(_) => code::INVALID_COMMIT_OFFSET_SIZE,
             GroupError::InvalidRequest(_) => code::INVALID_REQUEST,
-            GroupError::TransactionEnded => code::INVALID_TXN_STATE,
+            GroupError::TransactionEnded => code::INVALID_PRODUCER_EPOCH,
             GroupError::NonEmptyGroup => code::NON_EMPTY_GROUP,
             GroupError::GroupIdNotFound(_) => code::GROUP_ID_NOT_FOUND,
             GroupError::MemberIdRequired => code::MEMBER_ID_REQUIRED,
@@ -290,7 +291,7 @@ mod code {
     pub(super) const UNSUPPORTED_VERSION: i16 = 35;
     pub(super) const INVALID_REQUEST: i16 = 42;
     pub(super) const POLICY_VIOLATION: i16 = 44;
-    pub(super) const INVALID_TXN_STATE: i16 = 48;
+    pub(super) const INVALID_PRODUCER_EPOCH: i16 = 47;
     pub(super) const NON_EMPTY_GROUP: i16 = 68;
     pub(super) const GROUP_ID_NOT_FOUND: i16 = 69;
     pub(super) const FENCED_LEADER_EPOCH: i16 = 74;

@@ -13,14 +13,20 @@
 //! | Ongoing | commits | aborts | fenced | fenced |
 //! | Empty | invalid | aborts | fenced | fenced |
 //! | CompleteCommit | invalid | aborts | retry | invalid |
-//! | CompleteAbort | invalid | aborts | invalid | retry |
+//! | CompleteAbort | invalid | aborts | fenced | retry |
+//!
+//! A commit in the previous epoch finds `CompleteAbort` if the coordinator has aborted the
+//! transaction, usually on its timeout. Applications such as Kafka Streams recover from
+//! PRODUCER_FENCED, but shut down on INVALID_TXN_STATE (KAFKA-20785).
 //!
 //! An abort without an open transaction writes no markers, and only bumps the epoch.
 //! `PrepareCommit` and `PrepareAbort` never occur here, because the caller defers requests until
 //! the markers are written.
 //!
 //! With older versions, the epoch does not change. A request is then a retry if the last
-//! transaction completed with the same result.
+//! transaction completed with the same result. A commit is also a retry if it repeats a commit that
+//! has bumped the epoch, because an application that resumes a saved transaction, as Flink does, need
+//! not use the same version again.
 
 use tailwater_coordinator::{ProducerIdAndEpoch, StepContext};
 use tailwater_record::{NO_PRODUCER_EPOCH, NO_PRODUCER_ID};
@@ -55,10 +61,11 @@ impl TransactionCoordinatorShard {
         // A retry changes nothing, and gets the same response as the original request.
         let bumps_epoch = end.version >= EPOCH_BUMP_MIN_VERSION;
         let is_retry = if bumps_epoch {
-            is_retry(metadata, end)?
+            // A timeout can leave the producer ID in the maximum epoch, in which no further timeout
+            // could fence the producer. Its abort must then lead to a new ID instead.
+            is_retry(metadata, end)? && metadata.epoch != i16::MAX
         } else {
-            check_producer(metadata, end.producer_id, end.epoch)?;
-            is_retry_without_epoch_bump(metadata.state, end.commits)?
+            is_retry_without_epoch_bump(metadata, end)?
         };
         if is_retry {
             let current = ProducerIdAndEpoch::new(metadata.producer_id, metadata.epoch);
@@ -93,8 +100,16 @@ impl TransactionCoordinatorShard {
 
 /// Returns whether an EndTxn below `transaction.version` 2 is a retry, or an error if the state
 /// does not allow it.
-fn is_retry_without_epoch_bump(state: State, commits: bool) -> Result<bool, TransactionError> {
-    match (state, commits) {
+fn is_retry_without_epoch_bump(
+    metadata: &TransactionMetadata,
+    end: &EndRequest,
+) -> Result<bool, TransactionError> {
+    if end.commits && metadata.state == State::CompleteCommit && has_ended_epoch(metadata, end) {
+        return Ok(true);
+    }
+
+    check_producer(metadata, end.producer_id, end.epoch)?;
+    match (metadata.state, end.commits) {
         (State::Ongoing, _) => Ok(false),
         (State::CompleteCommit, true) | (State::CompleteAbort, false) => Ok(true),
         _ => Err(TransactionError::InvalidTxnState),
@@ -104,27 +119,39 @@ fn is_retry_without_epoch_bump(state: State, commits: bool) -> Result<bool, Tran
 /// Returns whether an EndTxn with `transaction.version` 2 is a retry, following the table in the
 /// module documentation.
 fn is_retry(metadata: &TransactionMetadata, end: &EndRequest) -> Result<bool, TransactionError> {
-    let has_ended = matches!(metadata.state, State::CompleteAbort | State::CompleteCommit);
-
-    // If the original request used the last epoch, the producer got a new ID in epoch 0. The retry
-    // then still has the previous ID and its last epoch.
-    let has_previous_id =
-        metadata.previous_id == end.producer_id && end.epoch == i16::MAX - 1 && metadata.epoch == 0;
-    let is_retry_epoch =
-        has_ended && (has_previous_id || i32::from(metadata.epoch) == i32::from(end.epoch) + 1);
-
-    if !has_previous_id && metadata.producer_id != end.producer_id {
-        return Err(TransactionError::InvalidProducerIdMapping);
+    if has_ended_epoch(metadata, end) {
+        return match (metadata.state == State::CompleteCommit, end.commits) {
+            (true, true) | (false, false) => Ok(true),
+            (true, false) => Err(TransactionError::InvalidTxnState),
+            (false, true) => Err(TransactionError::ProducerFenced),
+        };
     }
-    if !is_retry_epoch && metadata.epoch != end.epoch {
+    if has_previous_id(metadata, end) {
         return Err(TransactionError::ProducerFenced);
     }
 
-    match (metadata.state, end.commits) {
-        (State::Ongoing, _) => Ok(false),
-        (State::CompleteCommit, true) | (State::CompleteAbort, false) if is_retry_epoch => Ok(true),
-        // An abort in the current epoch is valid even without an open transaction.
-        (_, false) if !is_retry_epoch => Ok(false),
-        _ => Err(TransactionError::InvalidTxnState),
+    // An abort in the current epoch is valid even without an open transaction.
+    check_producer(metadata, end.producer_id, end.epoch)?;
+    if end.commits && metadata.state != State::Ongoing {
+        return Err(TransactionError::InvalidTxnState);
     }
+    Ok(false)
+}
+
+/// Returns whether the request has the epoch that the last commit or abort has ended.
+///
+/// Below `transaction.version` 2, that transaction has not bumped the epoch. The previous epoch is
+/// then that of an earlier producer, whose transaction may have had the opposite result.
+fn has_ended_epoch(metadata: &TransactionMetadata, end: &EndRequest) -> bool {
+    let has_bumped_epoch = matches!(metadata.state, State::CompleteAbort | State::CompleteCommit)
+        && metadata.version >= EPOCH_BUMP_MIN_VERSION;
+    let has_previous_epoch = metadata.producer_id == end.producer_id
+        && i32::from(metadata.epoch) == i32::from(end.epoch) + 1;
+    has_bumped_epoch && (has_previous_epoch || has_previous_id(metadata, end))
+}
+
+/// Returns whether the request has the last epoch of the previous producer ID, and the new ID is
+/// still in epoch 0.
+fn has_previous_id(metadata: &TransactionMetadata, end: &EndRequest) -> bool {
+    metadata.previous_id == end.producer_id && end.epoch == i16::MAX - 1 && metadata.epoch == 0
 }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tailwater_group::{GroupError, OffsetSelection, Reply, Request, TopicRef};
+use tailwater_group::{CommitTransaction, GroupError, OffsetSelection, Reply, Request, TopicRef};
 use tailwater_metadata::{MetadataError, error_code as code};
 use tailwater_partition::Isolation;
 use tailwater_record::{BatchBuilder, NewRecord, TxnMarker};
@@ -33,7 +33,7 @@ pub(super) struct Producer {
 }
 
 /// Retries a request while the coordinator is loading or unavailable.
-async fn with_retries<T, F>(mut ask: impl FnMut() -> F) -> Result<T, TransactionError>
+pub(super) async fn with_retries<T, F>(mut ask: impl FnMut() -> F) -> Result<T, TransactionError>
 where
     F: Future<Output = Result<T, TransactionError>>,
 {
@@ -269,7 +269,8 @@ fn markers_repeated_after_a_restart_change_nothing() {
         );
         assert_eq!(committed(&mut machine, 0).0, ["x"]);
     }
-    // The producer can continue.
+    // The producer can continue, once its coordinator has loaded.
+    assert_eq!(producer.state(&mut machine), State::CompleteCommit);
     producer.produce(&mut machine, 0, "y");
     producer.end(&mut machine, true);
     machine.sim.run_for(Duration::from_millis(100));
@@ -289,9 +290,16 @@ fn timed_out_transaction_is_aborted() {
     assert_eq!(committed(&mut machine, 0), (vec!["x".into()], 4));
     assert_eq!(dead.state(&mut machine), State::CompleteAbort);
     let late = dead.begin_end(&mut machine, true);
-    // As in Kafka, this looks like a retried EndTxn whose transaction ended with the opposite
-    // result.
-    assert_eq!(machine.finish(late), Err(TransactionError::InvalidTxnState));
+    assert_eq!(machine.finish(late), Err(TransactionError::ProducerFenced));
+
+    // Records and offsets are fenced too, whether or not the transaction had their partition.
+    for partition in [0, 1] {
+        let late = dead.begin_produce(&mut machine, partition, "late");
+        let rejection = machine.finish(late).unwrap_err();
+        assert_eq!(rejection.error.code(), code::INVALID_PRODUCER_EPOCH);
+    }
+    let late = commit_offset(&mut machine, &dead, 1);
+    assert_eq!(late.unwrap_err().code(), code::INVALID_PRODUCER_EPOCH);
 }
 
 #[test]
@@ -541,6 +549,31 @@ fn offsets_after_transaction_end_are_rejected() {
     let late = commit_offset(&mut machine, &first, 6);
     assert_eq!(late, Err(BrokerError::FencedByCoordinator));
     assert_eq!(group_offset(&mut machine), Ok(5));
+}
+
+#[test]
+fn offsets_that_are_overtaken_by_the_timeout_are_fenced() {
+    let mut machine = machine(9);
+    let producer = Producer::with_timeout(&mut machine, "a", 2_000);
+    commit_offset(&mut machine, &producer, 5).unwrap();
+    let verified = CommitTransaction {
+        producer_id: producer.given.id,
+        epoch: producer.given.epoch,
+        verified_ns: machine.sim.now().as_nanos(),
+        coordinator_epoch: i32::MAX,
+    };
+    machine.sim.run_for(Duration::from_secs(3));
+
+    let mut late = commit("g", -1, "", 6);
+    if let Request::Commit(commit) = &mut late {
+        commit.transaction = Some(verified);
+    }
+    let reply = machine.on(0, async |broker| ask(&broker, "g", late).await);
+    let Ok(Reply::Committed(results)) = reply else {
+        panic!("{reply:?}");
+    };
+    let error = results[0].as_ref().unwrap_err();
+    assert_eq!(error.code(), code::INVALID_PRODUCER_EPOCH);
 }
 
 #[test]
