@@ -33,6 +33,8 @@ use crate::coordinator::{
 pub(crate) type GroupResult = Result<Reply, GroupError>;
 
 impl CoordinatorKind for GroupCoordinatorShard {
+    type Evicted = ();
+
     const TOPIC: &'static InternalTopic = &InternalTopic {
         name: OFFSETS_TOPIC,
         partitions_key: "offsets.topic.num.partitions",

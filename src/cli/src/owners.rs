@@ -1,6 +1,6 @@
 //! The metadata, groups and transactional IDs that are charged to users. `users usage` lists them,
 //! and `configs clear` removes one user's configurations. Topics and groups are deleted with
-//! `topics delete` and `groups delete`, and transactional IDs expire.
+//! `topics delete` and `groups delete`, and open transactions time out.
 
 use std::collections::BTreeMap;
 

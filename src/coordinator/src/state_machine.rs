@@ -146,8 +146,14 @@ pub trait CoordinatorShard: Sized + 'static {
     /// Returns the minimum log growth that justifies a snapshot, in bytes.
     fn snapshot_bytes_min(&self) -> u64;
 
-    /// Returns the estimated memory usage in bytes.
+    /// Returns the estimated memory usage in bytes, without [`Self::cached_bytes`].
     fn bytes(&self) -> u64;
+
+    /// Returns the estimated memory of the state that the broker may evict to disk. That state has
+    /// no owner, and does not count towards the [`MemoryBudget`].
+    fn cached_bytes(&self) -> u64 {
+        0
+    }
 
     /// Returns by how many bytes the memory of each owner has changed since the last call.
     fn take_charges(&mut self) -> Charges;

@@ -19,10 +19,10 @@
 //! completion of that transaction.
 //!
 //! Limits: at most [`DEFERRED_REQUESTS_MAX`] requests per transactional ID are deferred, for at
-//! most [`DEFER_TIMEOUT`]. Others fail with `CONCURRENT_TRANSACTIONS`, and their clients retry. The
-//! number of IDs is limited by memory, and an ID expires when it has been unused for
-//! `transactional.id.expiration.ms`. An ID's memory is charged to its *owner*, the principal that
-//! last initialized it.
+//! most [`DEFER_TIMEOUT`]. Others fail with `CONCURRENT_TRANSACTIONS`, and their clients retry. An
+//! ID expires when it has been unused for `transactional.id.expiration.ms`. The number of open
+//! transactions is limited by memory, which is charged to the ID's *owner*, the principal that last
+//! initialized it. The other IDs have no limit, because the broker can [evict](eviction) them.
 //!
 //! A *step* is one call from the broker's coordinator runtime. It does no I/O: `inputs` has the
 //! time, and `outcome` collects the records to append, the replies to send once those are durable,
@@ -46,7 +46,11 @@ use crate::request::{
     TransactionConfig, TxnMarkerRequest,
 };
 
+mod eviction;
 mod state_machine;
+
+pub use eviction::EvictedId;
+use eviction::EvictionState;
 
 /// The maximum number of requests per transactional ID that wait for its transaction to complete.
 /// Further requests fail with `CONCURRENT_TRANSACTIONS`.
@@ -84,6 +88,8 @@ pub(crate) struct TxnEntry {
     deferred: Vec<(ReplyTo, Request)>,
     /// The timer that rejects the deferred requests.
     defer_timer: Option<TimerId>,
+    /// Whether `metadata` is unchanged since it was last copied for, or from, the disk.
+    is_copied: bool,
 }
 
 impl TxnEntry {
@@ -94,6 +100,7 @@ impl TxnEntry {
             timeout_timer: None,
             deferred: Vec::new(),
             defer_timer: None,
+            is_copied: false,
         }
     }
 }
@@ -125,12 +132,16 @@ pub struct TransactionCoordinatorShard {
     /// The position of the current scan over all transactional IDs.
     scan_position: ScanPosition,
     memory: MemoryUsage,
+    eviction: EvictionState,
 }
 
 /// The estimated memory of all transactional IDs, and the owners' part in it.
 #[derive(Debug, Default)]
 struct MemoryUsage {
+    /// The memory of the IDs with an open or ending transaction.
     bytes: u64,
+    /// The memory of the other IDs.
+    finished_bytes: u64,
     /// The changes of the owners' memory that the broker has not taken yet.
     charges: Charges,
 }
@@ -138,6 +149,11 @@ struct MemoryUsage {
 impl MemoryUsage {
     fn charge(&mut self, id: &str, metadata: &TransactionMetadata) {
         let bytes = estimated_bytes(id, metadata);
+        if metadata.state.is_finished() {
+            self.finished_bytes += bytes;
+            return;
+        }
+
         self.bytes += bytes;
         if let Some(owner) = &metadata.owner {
             self.charges.resize(owner, 0, bytes);
@@ -146,6 +162,11 @@ impl MemoryUsage {
 
     fn release(&mut self, id: &str, metadata: &TransactionMetadata) {
         let bytes = estimated_bytes(id, metadata);
+        if metadata.state.is_finished() {
+            self.finished_bytes -= bytes;
+            return;
+        }
+
         self.bytes -= bytes;
         if let Some(owner) = &metadata.owner {
             self.charges.resize(owner, bytes, 0);
@@ -182,6 +203,29 @@ pub(crate) fn check_producer(
     }
 }
 
+/// Returns an ID's entry in a ListTransactions response, if the ID matches `filters`.
+fn listed(
+    id: &Arc<str>,
+    metadata: &TransactionMetadata,
+    filters: &Filters,
+    now_ms: i64,
+) -> Option<Listed> {
+    let age_ms = now_ms.saturating_sub(metadata.started_ms);
+    let is_match = (filters.states.is_empty() || filters.states.contains(&metadata.state))
+        && (filters.producer_ids.is_empty()
+            || filters.producer_ids.contains(&metadata.producer_id))
+        && filters.longer_than_ms.is_none_or(|ms| age_ms > ms);
+    let is_charged = !metadata.state.is_finished();
+
+    is_match.then(|| Listed {
+        id: id.clone(),
+        producer_id: metadata.producer_id,
+        state: metadata.state,
+        owner: metadata.owner.clone().filter(|_| is_charged),
+        bytes: estimated_bytes(id, metadata),
+    })
+}
+
 impl TransactionCoordinatorShard {
     /// Returns the payer for a step on a transactional ID whose requester is unknown. That is the
     /// ID's owner, but without access to the reserve, because any user who may write to the ID can
@@ -203,6 +247,7 @@ impl TransactionCoordinatorShard {
         let entry = self.ids.get_mut(id)?;
         self.memory.release(id, &entry.metadata);
         let result = change(&mut entry.metadata);
+        entry.is_copied = false;
         self.memory.charge(id, &entry.metadata);
         outcome.records.push(records::record(id, &entry.metadata));
         Some(result)
@@ -210,10 +255,17 @@ impl TransactionCoordinatorShard {
 
     /// Inserts or replaces a transactional ID.
     pub(crate) fn insert(&mut self, id: &Arc<str>, entry: TxnEntry) {
+        self.eviction.remove_tombstone(id);
         self.memory.charge(id, &entry.metadata);
         if let Some(old) = self.ids.insert(id.clone(), entry) {
             self.memory.release(id, &old.metadata);
         }
+    }
+
+    /// Removes an expired transactional ID, and hides any copy of it on disk.
+    fn delete(&mut self, id: &Arc<str>) {
+        self.remove(id);
+        self.eviction.add_tombstone(id);
     }
 
     fn remove(&mut self, id: &str) {
@@ -352,7 +404,12 @@ impl TransactionCoordinatorShard {
         if !entry.metadata.has(&add.partitions) {
             let mut grown = entry.metadata.clone();
             grown.add(add, inputs.wall_ms);
-            let before = estimated_bytes(&add.id, &entry.metadata);
+            // The ID counts towards the budget only from the start of a transaction.
+            let before = if is_ongoing {
+                estimated_bytes(&add.id, &entry.metadata)
+            } else {
+                0
+            };
             let after = estimated_bytes(&add.id, &grown);
             // The transaction's record must fit in one batch.
             if after > self.config.batch_bytes_max {
@@ -492,24 +549,10 @@ impl TransactionCoordinatorShard {
         })
     }
 
-    fn list(&self, filters: &Filters, now_ms: i64) -> Vec<Listed> {
-        let matches_filters = |metadata: &TransactionMetadata| {
-            let age_ms = now_ms.saturating_sub(metadata.started_ms);
-            (filters.states.is_empty() || filters.states.contains(&metadata.state))
-                && (filters.producer_ids.is_empty()
-                    || filters.producer_ids.contains(&metadata.producer_id))
-                && filters.longer_than_ms.is_none_or(|ms| age_ms > ms)
-        };
-
+    /// Lists the matching transactional IDs that are in memory.
+    pub fn list(&self, filters: &Filters, now_ms: i64) -> Vec<Listed> {
         let all = self.ids.iter();
-        all.filter(|(_, entry)| matches_filters(&entry.metadata))
-            .map(|(id, entry)| Listed {
-                id: id.clone(),
-                producer_id: entry.metadata.producer_id,
-                state: entry.metadata.state,
-                owner: entry.metadata.owner.clone(),
-                bytes: estimated_bytes(id, &entry.metadata),
-            })
+        all.filter_map(|(id, entry)| listed(id, &entry.metadata, filters, now_ms))
             .collect()
     }
 
@@ -542,8 +585,7 @@ impl TransactionCoordinatorShard {
         let until_ms = inputs.wall_ms.saturating_sub(self.config.expiration_ms);
         let is_expired = |metadata: &TransactionMetadata| {
             inputs.is_clock_trusted
-                && metadata.state != State::Ongoing
-                && !metadata.state.is_ending()
+                && metadata.state.is_finished()
                 && metadata.updated_ms <= until_ms
         };
 
@@ -556,7 +598,7 @@ impl TransactionCoordinatorShard {
                 .is_some_and(|entry| is_expired(&entry.metadata))
             {
                 outcome.records.push(records::tombstone(&id));
-                self.remove(&id);
+                self.delete(&id);
             }
         }
 

@@ -49,8 +49,8 @@ pub enum TransactionError {
     TransactionAbortable,
     /// A memory or size limit of the coordinator has been reached.
     #[error(
-        "The transaction coordinator has no memory left for this user. Use fewer transactional \
-         IDs; an administrator can list them with `tailwater users usage`."
+        "The transaction coordinator has no memory left for this user. Keep fewer transactions \
+         open; an administrator can list them with `tailwater users usage`."
     )]
     LimitReached,
 }

@@ -9,9 +9,7 @@
 use tailwater_coordinator::{ProducerIdAndEpoch, StepContext};
 use tailwater_record::{NO_PRODUCER_EPOCH, NO_PRODUCER_ID};
 
-use crate::coordinator::{
-    CoordinatorResult, TransactionCoordinatorShard, TxnEntry, estimated_bytes,
-};
+use crate::coordinator::{CoordinatorResult, TransactionCoordinatorShard, TxnEntry};
 use crate::error::TransactionError;
 use crate::metadata::{COORDINATOR_TXN_VERSION, NextProducer, State, TransactionMetadata};
 use crate::request::Init;
@@ -33,23 +31,11 @@ impl TransactionCoordinatorShard {
         }
 
         let Some(entry) = self.ids.get(&init.id) else {
-            return Some(self.create(outcome, inputs, init));
+            return Some(Ok(self.create(outcome, inputs, init)));
         };
         let metadata = &entry.metadata;
         if !may_initialize(metadata, init.expected) {
             return Some(Err(TransactionError::ProducerFenced));
-        }
-
-        // A principal that takes the ID over needs room for it. Otherwise two users could fill the
-        // budget, with one of them creating IDs and the other relieving the first of them.
-        let previous = metadata.owner.as_ref();
-        if let Some(payer) = &inputs.payer
-            && previous != Some(&payer.principal)
-        {
-            let mut memory_budget = inputs.memory_budget;
-            if let Err(error) = memory_budget.reserve_growth(estimated_bytes(&init.id, metadata)) {
-                return Some(Err(error.into()));
-            }
         }
 
         // Abort the open transaction first. The abort bumps the epoch, which fences the previous
@@ -86,20 +72,17 @@ impl TransactionCoordinatorShard {
         Some(Ok(ProducerIdAndEpoch::new(next.producer_id, next.epoch)))
     }
 
-    /// Registers a new transactional ID, if the memory budget allows it.
+    /// Registers a new transactional ID.
     fn create(
         &mut self,
         outcome: &mut CoordinatorResult,
         inputs: &StepContext,
         init: &Init,
-    ) -> Result<ProducerIdAndEpoch, TransactionError> {
+    ) -> ProducerIdAndEpoch {
         let metadata = TransactionMetadata {
             owner: inputs.payer.clone().map(|payer| payer.principal),
             ..TransactionMetadata::new(init.new_producer_id, init.timeout_ms)
         };
-        let mut memory_budget = inputs.memory_budget;
-        memory_budget.reserve_new(estimated_bytes(&init.id, &metadata))?;
-
         let producer = NextProducer {
             producer_id: init.new_producer_id,
             epoch: 0,
@@ -109,7 +92,7 @@ impl TransactionCoordinatorShard {
         self.change(outcome, &init.id, |metadata| {
             metadata.begin(producer, init.timeout_ms, inputs.wall_ms);
         });
-        Ok(ProducerIdAndEpoch::new(init.new_producer_id, 0))
+        ProducerIdAndEpoch::new(init.new_producer_id, 0)
     }
 }
 

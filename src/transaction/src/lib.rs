@@ -20,7 +20,9 @@ mod request;
 #[cfg(test)]
 mod tests;
 
-pub use coordinator::{DEFER_TIMEOUT, DEFERRED_REQUESTS_MAX, TransactionCoordinatorShard};
+pub use coordinator::{
+    DEFER_TIMEOUT, DEFERRED_REQUESTS_MAX, EvictedId, TransactionCoordinatorShard,
+};
 pub use error::TransactionError;
 pub use metadata::State;
 pub use request::{

@@ -76,6 +76,11 @@ impl State {
     pub(crate) fn is_ending(self) -> bool {
         matches!(self, State::PrepareCommit | State::PrepareAbort)
     }
+
+    /// Returns whether no transaction is open or ending.
+    pub(crate) fn is_finished(self) -> bool {
+        self != State::Ongoing && !self.is_ending()
+    }
 }
 
 /// The producer that InitProducerId assigns to a transactional ID.

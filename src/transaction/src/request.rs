@@ -48,6 +48,19 @@ pub enum Request {
     List(Filters),
 }
 
+impl Request {
+    /// Returns the transactional ID that the request is about. Only `List` has none.
+    pub fn id(&self) -> Option<&Arc<str>> {
+        match self {
+            Request::Init(init) => Some(&init.id),
+            Request::Add(add) | Request::Verify(add) => Some(&add.id),
+            Request::End(end) => Some(&end.id),
+            Request::Describe(id) => Some(id),
+            Request::List(_) => None,
+        }
+    }
+}
+
 /// InitProducerId with a transactional id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Init {
@@ -104,6 +117,13 @@ pub struct Filters {
     pub longer_than_ms: Option<i64>,
 }
 
+impl Filters {
+    /// Returns whether an ID without an open or ending transaction can match.
+    pub fn may_match_finished(&self) -> bool {
+        self.states.is_empty() || self.states.iter().any(|state| state.is_finished())
+    }
+}
+
 /// The reply to a [`Request`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
@@ -156,7 +176,8 @@ pub struct Listed {
     pub producer_id: i64,
     /// The transaction state.
     pub state: State,
-    /// The principal to which the transactional ID is charged, if any.
+    /// The principal to which the transactional ID is charged, if any. A finished ID is charged to
+    /// nobody.
     pub owner: Option<Arc<str>>,
     /// The estimated memory of the transactional ID.
     pub bytes: u64,

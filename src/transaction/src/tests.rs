@@ -21,7 +21,9 @@ use crate::{
     TxnMarkerRequest,
 };
 
+mod eviction;
 mod ownership;
+mod timeouts;
 
 struct NoTopics;
 
@@ -422,14 +424,7 @@ fn aborts_transaction_on_timeout() {
     harness.restart();
     harness.advance(Duration::from_secs(1));
     assert!(!harness.write_markers().marker.commits);
-    assert_eq!(
-        harness.end(producer, true, 2),
-        Err(TransactionError::InvalidTxnState)
-    );
-    assert_eq!(
-        harness.end(producer, true, 0),
-        Err(TransactionError::ProducerFenced)
-    );
+    assert_eq!(harness.state(), State::CompleteAbort);
 }
 
 #[test]

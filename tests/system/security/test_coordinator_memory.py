@@ -56,9 +56,20 @@ def commit(cluster, login, group, partitions=(0,), metadata=""):
     )
 
 
-def init_transactional_id(cluster, login, name):
-    request = {"transactional_id": name, "transaction_timeout_ms": 60_000, "producer_id": -1, "producer_epoch": -1}
-    return error_code(cluster, TRANSACTION, lambda node: node.call(22, 4, request, login)["error_code"])
+def open_transaction(cluster, login, name):
+    init = {"transactional_id": name, "transaction_timeout_ms": 900_000, "producer_id": -1, "producer_epoch": -1}
+
+    def send(node):
+        given = node.call(22, 4, init, login)
+        if given["error_code"]:
+            return given["error_code"]
+
+        producer = {key: given[key] for key in ("producer_id", "producer_epoch")}
+        fields = {"transactional_id": name, **producer, "topics": [{"name": TOPIC, "partitions": [0]}]}
+        added = node.call(24, 3, {f"v3_and_below_{key}": value for key, value in fields.items()}, login)
+        return added["results_by_topic_v3_and_below"][0]["results_by_partition"][0]["partition_error_code"]
+
+    return error_code(cluster, TRANSACTION, send)
 
 
 def first_error(create, prefix):
@@ -82,7 +93,7 @@ def attack(cluster):
         code = first_error(lambda name, login=login: join_share_group(cluster, login, name), f"{login.name}-share")
         assert code == GROUP_MAX_SIZE_REACHED
 
-    code = first_error(lambda name: init_transactional_id(cluster, of_transactions, name * 1000), "long")
+    code = first_error(lambda name: open_transaction(cluster, of_transactions, name * 1000), "long")
     assert code == POLICY_VIOLATION
 
     # An administrator's group does not lend its reserve to others.
@@ -93,9 +104,9 @@ def attack(cluster):
 def check_others_work(cluster, suffix):
     assert commit(cluster, ATTACKERS[0], f"m0-{suffix}") == INVALID_COMMIT_OFFSET_SIZE
     assert commit(cluster, NEWCOMER, f"newcomer-{suffix}") == 0
-    assert init_transactional_id(cluster, NEWCOMER, f"newcomer-{suffix}") == 0
+    assert open_transaction(cluster, NEWCOMER, f"newcomer-{suffix}") == 0
     assert join_share_group(cluster, ADMINISTRATOR, f"admin-{suffix}") == 0
-    assert init_transactional_id(cluster, ADMINISTRATOR, f"admin-{suffix}") == 0
+    assert open_transaction(cluster, ADMINISTRATOR, f"admin-{suffix}") == 0
 
 
 @pytest.mark.parametrize(
@@ -117,6 +128,11 @@ def test_largest_holders_are_rejected_also_after_a_kill(deploy, kind):
                 f"{node} has the ACLs",
                 lambda node=node: node.call(10, 3, {"key": "a", "key_type": TRANSACTION}, NEWCOMER)["error_code"] == 0,
             )
+
+        # Let both coordinators share one budget from the start. A failover could otherwise join two full budgets.
+        if coordinator(cluster, TRANSACTION) is not coordinator(cluster, GROUP):
+            cluster.wait_until_replicated()
+            cluster.move_leader("__transaction_state", 0, coordinator(cluster, GROUP))
 
         attack(cluster)
         check_others_work(cluster, "before")

@@ -93,6 +93,7 @@ async fn read<M: CoordinatorKind>(
     let mut snapshot_bytes = 0;
     if let Some(mut restored) = from_snapshot(broker, runtime, &mut workspace).await {
         let replayed = replay_log(
+            broker,
             runtime,
             &mut workspace,
             restored.from,
@@ -112,9 +113,9 @@ async fn read<M: CoordinatorKind>(
     let (mut machine, Replayed { records, bytes, .. }) = match loaded {
         Some(loaded) => loaded,
         None => {
-            let mut machine = M::new(M::config(broker));
-            let replayed =
-                replay_log(runtime, &mut workspace, partition.log_start(), &mut machine).await?;
+            let mut machine = new_machine(broker, runtime);
+            let from = partition.log_start();
+            let replayed = replay_log(broker, runtime, &mut workspace, from, &mut machine).await?;
             (machine, replayed)
         }
     };
@@ -141,6 +142,37 @@ async fn read<M: CoordinatorKind>(
     Ok((machine, loaded_bytes))
 }
 
+/// Creates an empty state machine, and drops what an earlier one has evicted.
+fn new_machine<M: CoordinatorKind>(broker: &BrokerShard, runtime: &CoordinatorRuntime<M>) -> M {
+    runtime.release_state();
+    M::new(M::config(broker))
+}
+
+/// Replays the slices of one read like [`replay_batches`], and then accounts for the state's memory
+/// and evicts what does not fit.
+async fn replay_read<M: CoordinatorKind>(
+    broker: &BrokerShard,
+    runtime: &CoordinatorRuntime<M>,
+    workspace: &mut Workspace,
+    slices: &[Bytes],
+    from: i64,
+    machine: &mut M,
+) -> Result<u64, BrokerError> {
+    let _permit = if M::EVICTS {
+        Some(M::coordinators(broker).replaying.acquire(1).await)
+    } else {
+        None
+    };
+
+    let mut records = 0;
+    for slice in slices {
+        records += replay_batches(workspace, runtime.partition(), slice, from, machine).await?;
+    }
+    runtime.note_loading(machine);
+    M::evict_while_loading(broker, runtime, machine).await?;
+    Ok(records)
+}
+
 /// The result of replaying a part of the log.
 struct Replayed {
     /// The number of records, including transaction markers.
@@ -152,6 +184,7 @@ struct Replayed {
 
 /// Replays the log from offset `from` to its end.
 async fn replay_log<M: CoordinatorKind>(
+    broker: &BrokerShard,
     runtime: &CoordinatorRuntime<M>,
     workspace: &mut Workspace,
     from: i64,
@@ -178,11 +211,9 @@ async fn replay_log<M: CoordinatorKind>(
         }
 
         bytes += found.bytes as u64;
-        for slice in joined(found.slices.into_vec()) {
-            let log_start = partition.log_start();
-            records += replay_batches(workspace, partition, &slice, log_start, machine).await?;
-        }
-        runtime.note_loading(machine.bytes());
+        let slices = joined(found.slices.into_vec());
+        let log_start = partition.log_start();
+        records += replay_read(broker, runtime, workspace, &slices, log_start, machine).await?;
         offset = found.next;
     }
 
@@ -214,13 +245,13 @@ async fn from_snapshot<M: CoordinatorKind>(
     }
 
     let mut snapshot = partition.open_snapshot().await?;
-    let mut machine = M::new(M::config(broker));
+    let mut machine = new_machine(broker, runtime);
     loop {
         let replayed = match snapshot.next().await {
             Ok(None) => break,
             Ok(Some(piece)) => {
                 // Snapshot batches have their own offsets, starting at 0.
-                replay_batches(workspace, partition, &piece, 0, &mut machine).await
+                replay_read(broker, runtime, workspace, &[piece], 0, &mut machine).await
             }
             Err(error) => Err(corrupt(&error)),
         };
@@ -235,7 +266,6 @@ async fn from_snapshot<M: CoordinatorKind>(
             );
             return None;
         }
-        runtime.note_loading(machine.bytes());
     }
 
     Some(RestoredSnapshot {

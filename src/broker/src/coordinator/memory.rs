@@ -4,6 +4,9 @@
 //! a [`MemoryReservation`], in total and by owner, and decides for itself what to reject at the
 //! limit. Log replay ignores the limit. The memory in use is taken from the storage's *tail cache*,
 //! which holds recently appended batches and shrinks accordingly.
+//!
+//! State that can be evicted to disk never causes a rejection, so it is counted apart. This *cache*
+//! may use 3/8 of the limit in addition, and the indexes and filters of evicted state another 1/8.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -26,6 +29,8 @@ pub(crate) struct CoordinatorMemory {
     storage: Storage,
     bytes: Cell<u64>,
     bytes_max: Cell<u64>,
+    cache_bytes: Cell<u64>,
+    index_bytes: Cell<u64>,
     /// The part of `bytes` that each principal holds.
     by_owner: RefCell<Charges>,
     last_warning: Cell<Option<Instant>>,
@@ -37,6 +42,8 @@ impl CoordinatorMemory {
             storage,
             bytes: Cell::new(0),
             bytes_max: Cell::new(BYTES_DEFAULT),
+            cache_bytes: Cell::new(0),
+            index_bytes: Cell::new(0),
             by_owner: RefCell::default(),
             last_warning: Cell::new(None),
         })
@@ -46,9 +53,41 @@ impl CoordinatorMemory {
         self.bytes_max.set(bytes_max);
     }
 
-    /// Returns the approximate usage in bytes.
+    /// Returns the approximate usage that counts towards the limit, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.get()
+    }
+
+    /// Returns the approximate usage in bytes, including the cache and the indexes.
+    pub(crate) fn total_bytes(&self) -> u64 {
+        self.bytes.get() + self.cache_bytes.get() + self.index_bytes.get()
+    }
+
+    /// Returns the size above which state is evicted from the cache.
+    pub(crate) fn cache_target_bytes(&self) -> u64 {
+        self.bytes_max.get() / 4
+    }
+
+    pub(crate) fn is_cache_above_target(&self) -> bool {
+        self.cache_bytes.get() > self.cache_target_bytes()
+    }
+
+    /// Returns whether eviction has fallen so far behind that additions to the cache must wait.
+    pub(crate) fn is_cache_full(&self) -> bool {
+        self.cache_bytes.get() > self.bytes_max.get() / 8 * 3
+    }
+
+    /// Returns the memory that is left for the indexes and filters of evicted state.
+    pub(crate) fn index_room(&self) -> u64 {
+        (self.bytes_max.get() / 8).saturating_sub(self.index_bytes.get())
+    }
+
+    pub(crate) fn charge_index(&self, bytes: u64) {
+        self.resize(&self.index_bytes, 0, bytes);
+    }
+
+    pub(crate) fn release_index(&self, bytes: u64) {
+        self.resize(&self.index_bytes, bytes, 0);
     }
 
     /// Returns the bytes that are charged to `principal`.
@@ -79,16 +118,15 @@ impl CoordinatorMemory {
         self.storage.is_full()
     }
 
-    /// Updates the total after one reservation has changed, and tells the tail cache how much
+    /// Updates one of the totals after a part of it has changed, and tells the tail cache how much
     /// memory to lend.
-    fn resize_reservation(&self, old_bytes: u64, new_bytes: u64) {
+    fn resize(&self, total: &Cell<u64>, old_bytes: u64, new_bytes: u64) {
         if old_bytes == new_bytes {
             return;
         }
-        let bytes = self.bytes.get() - old_bytes + new_bytes;
-        self.bytes.set(bytes);
+        total.set(total.get() - old_bytes + new_bytes);
         self.storage
-            .lend(usize::try_from(bytes).unwrap_or(usize::MAX));
+            .lend(usize::try_from(self.total_bytes()).unwrap_or(usize::MAX));
     }
 
     /// Counts a request of `payer` that was rejected at the limit, and logs a rate-limited warning.
@@ -113,7 +151,7 @@ impl CoordinatorMemory {
             largest_owner = largest.map(|(principal, _)| &**principal),
             largest_owner_bytes = largest.map(|(_, bytes)| bytes),
             "coordinator memory limit reached; rejecting new groups, members, offsets and \
-             transactional IDs of the largest owners; see `tailwater users usage`"
+             transactions of the largest owners; see `tailwater users usage`"
         );
     }
 }
@@ -122,6 +160,7 @@ impl CoordinatorMemory {
 pub(crate) struct MemoryReservation {
     memory: Rc<CoordinatorMemory>,
     bytes: Cell<u64>,
+    cached_bytes: Cell<u64>,
     /// The part of `bytes` that each principal holds.
     by_owner: RefCell<Charges>,
 }
@@ -131,6 +170,7 @@ impl MemoryReservation {
         Self {
             memory,
             bytes: Cell::new(0),
+            cached_bytes: Cell::new(0),
             by_owner: RefCell::default(),
         }
     }
@@ -146,12 +186,24 @@ impl MemoryReservation {
     /// Records the current usage in total.
     pub(crate) fn set(&self, bytes: u64) {
         let old_bytes = self.bytes.replace(bytes);
-        self.memory.resize_reservation(old_bytes, bytes);
+        self.memory.resize(&self.memory.bytes, old_bytes, bytes);
+    }
+
+    pub(crate) fn cached_bytes(&self) -> u64 {
+        self.cached_bytes.get()
+    }
+
+    /// Records the current size of the state that can be evicted.
+    pub(crate) fn set_cached(&self, bytes: u64) {
+        let old_bytes = self.cached_bytes.replace(bytes);
+        self.memory
+            .resize(&self.memory.cache_bytes, old_bytes, bytes);
     }
 
     /// Records the current usage of a state machine, in total and by owner.
     pub(crate) fn follow(&self, machine: &mut impl CoordinatorShard) {
         self.set(machine.bytes());
+        self.set_cached(machine.cached_bytes());
         for (principal, bytes) in machine.take_charges().amounts() {
             self.charge(principal, bytes);
         }
@@ -166,6 +218,7 @@ impl MemoryReservation {
     /// Releases all memory, for all owners.
     pub(crate) fn clear(&self) {
         self.set(0);
+        self.set_cached(0);
         for (principal, bytes) in self.by_owner.take().amounts() {
             self.memory.by_owner.borrow_mut().add(principal, -bytes);
         }

@@ -26,11 +26,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_coordinator::{CoordinatorShard, Topics};
-use tailwater_partition::Partition;
-use tailwater_shards::sync::Notify;
+use tailwater_partition::{Partition, PartitionError};
+use tailwater_shards::sync::{Notify, Semaphore};
 use tailwater_shards::{now, spawn, timeout, yield_now};
+use tailwater_storage::SnapshotWriter;
 use uuid::Uuid;
 
+use crate::BrokerError;
 use crate::broker::BrokerShard;
 use pending::PendingRequests;
 
@@ -42,7 +44,7 @@ pub(crate) use routing::{
     CoordinatorLocation, call_all, call_each, call_local, call_one, call_parked, coordinator_of,
     leader_of, node_of,
 };
-pub(crate) use runtime::{CoordinatorRuntime, since_start};
+pub(crate) use runtime::{CoordinatorRuntime, Postponed, batch_of, since_start};
 
 /// Limit on a shard's parked requests, which are requests in a long wait (such as JoinGroup) at
 /// another shard's coordinator. The limit exceeds the number of connections that a shard can have.
@@ -69,6 +71,9 @@ pub(crate) struct InternalTopic {
 
 /// The binding between one kind of coordinator state machine and the broker.
 pub(crate) trait CoordinatorKind: CoordinatorShard {
+    /// The state that one instance of the state machine has evicted from memory.
+    type Evicted: Default;
+
     /// The internal topic that stores the coordinator's records.
     const TOPIC: &'static InternalTopic;
     /// The coordinator kind's name in log messages.
@@ -76,6 +81,8 @@ pub(crate) trait CoordinatorKind: CoordinatorShard {
     /// State of this kind that has no owner may grow while all coordinators together use less than
     /// 1/`MEMORY_DIVISOR` of the budget. State with an owner is limited by the owner's share.
     const MEMORY_DIVISOR: u64 = 1;
+    /// Whether this kind evicts state. If so, it implements the methods from `must_postpone` on.
+    const EVICTS: bool = false;
 
     /// Returns this shard's coordinators of this kind.
     fn coordinators(broker: &BrokerShard) -> &Coordinators<Self>;
@@ -107,6 +114,37 @@ pub(crate) trait CoordinatorKind: CoordinatorShard {
     fn required_commit_offset(_reply: &Self::Reply, end: i64) -> i64 {
         end
     }
+
+    /// Returns whether a request cannot be passed to the state machine yet, for example because it
+    /// needs evicted state.
+    fn must_postpone(_runtime: &CoordinatorRuntime<Self>, _request: &Self::Request) -> bool {
+        false
+    }
+
+    /// Starts a task that completes a postponed request.
+    fn resume(_: &Rc<BrokerShard>, _: &Rc<CoordinatorRuntime<Self>>, _: Postponed<Self>) {
+        unreachable!("this kind of coordinator postpones no requests");
+    }
+
+    /// Starts the background work of eviction that is due after a step.
+    fn evict_if_due(_broker: &Rc<BrokerShard>, _runtime: &Rc<CoordinatorRuntime<Self>>) {}
+
+    /// Evicts what does not fit in memory from a state machine that is being loaded.
+    async fn evict_while_loading(
+        _broker: &BrokerShard,
+        _runtime: &CoordinatorRuntime<Self>,
+        _machine: &mut Self,
+    ) -> Result<(), BrokerError> {
+        Ok(())
+    }
+
+    /// Adds the state that is evicted now to a snapshot. Returns false to abandon the snapshot.
+    async fn snapshot_evicted(
+        _runtime: &CoordinatorRuntime<Self>,
+        _writer: &mut SnapshotWriter,
+    ) -> Result<bool, PartitionError> {
+        Ok(true)
+    }
 }
 
 /// A shard's coordinators of one kind.
@@ -121,6 +159,9 @@ pub(crate) struct Coordinators<M: CoordinatorKind> {
     armed: Cell<Duration>,
     /// Wakes the timer task when a deadline may be earlier than `armed`.
     earlier: Notify,
+    /// Held by a load from replaying one read until it has evicted the excess. Without it, every
+    /// load could exceed the memory limit by one read at the same time.
+    replaying: Semaphore,
 }
 
 impl<M: CoordinatorKind> Coordinators<M> {
@@ -131,7 +172,13 @@ impl<M: CoordinatorKind> Coordinators<M> {
             parked_here: RefCell::default(),
             armed: Cell::new(Duration::ZERO),
             earlier: Notify::new(),
+            replaying: Semaphore::new(1),
         }
+    }
+
+    /// Returns the number of coordinators on this shard.
+    pub(crate) fn count(&self) -> usize {
+        self.runtimes.borrow().len()
     }
 
     /// Returns the coordinator of `partition`, if it is on this shard.
@@ -173,6 +220,7 @@ impl<M: CoordinatorKind> Coordinators<M> {
         }
 
         snapshot::begin_if_due(runtime);
+        M::evict_if_due(broker, runtime);
     }
 
     /// Returns the total number of loads of these coordinators.

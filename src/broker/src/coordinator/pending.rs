@@ -102,6 +102,11 @@ impl<R> PendingRequests<R> {
         }
     }
 
+    /// Returns whether a request still awaits its reply.
+    pub(crate) fn contains(&self, number: u64) -> bool {
+        self.slots.borrow().contains_key(&number)
+    }
+
     /// Cancels a request. Returns whether it was still pending.
     pub(crate) fn forget(&self, number: u64) -> bool {
         self.slots.borrow_mut().remove(&number).is_some()

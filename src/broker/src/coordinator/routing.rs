@@ -462,7 +462,8 @@ impl<M: CoordinatorKind> Drop for LocalWaitGuard<M> {
     }
 }
 
-/// Submits a request to a local coordinator. Requests are handled in the order of these calls.
+/// Submits a request to a local coordinator. Requests are handled in the order of these calls,
+/// except for those that must wait for evicted state.
 fn begin<M: CoordinatorKind>(
     broker: &Rc<BrokerShard>,
     addressed: AddressedRequest<M>,
@@ -478,7 +479,11 @@ fn begin<M: CoordinatorKind>(
     let Submitted {
         submission,
         step_ok,
+        postponed,
     } = runtime.submit(addressed.request, addressed.requester, &*broker.image());
+    if let Some(postponed) = postponed {
+        M::resume(broker, &runtime, postponed);
+    }
     Coordinators::after_step(broker, &runtime, step_ok);
     match submission {
         Submission::Rejected(error) => Err(error),

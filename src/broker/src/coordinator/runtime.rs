@@ -91,6 +91,8 @@ pub(crate) struct CoordinatorRuntime<M: CoordinatorKind> {
     snapshots: Snapshots,
     /// The state machine's part of the shard's coordinator memory.
     reservation: MemoryReservation,
+    /// What the current state machine instance has evicted.
+    evicted: RefCell<Rc<M::Evicted>>,
 }
 
 /// State that decides when to take the next snapshot.
@@ -124,11 +126,20 @@ pub(crate) enum Submission<R> {
 }
 
 /// A submitted request, and its effect on the state machine.
-pub(crate) struct Submitted<R> {
+pub(crate) struct Submitted<M: CoordinatorKind> {
     /// Whether the request was accepted.
-    pub(crate) submission: Submission<R>,
+    pub(crate) submission: Submission<M::Reply>,
     /// False if the state machine was discarded and must be reloaded.
     pub(crate) step_ok: bool,
+    /// The request, if the caller must pass it to [`CoordinatorKind::resume`].
+    pub(crate) postponed: Option<Postponed<M>>,
+}
+
+/// A pending request that the state machine has not seen yet.
+pub(crate) struct Postponed<M: CoordinatorKind> {
+    pub(crate) request_id: u64,
+    pub(crate) request: M::Request,
+    pub(crate) requester: Option<Owner>,
 }
 
 /// Follow-up work that a step emitted.
@@ -155,11 +166,24 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
             load_count: Cell::new(0),
             snapshots: Snapshots::default(),
             reservation: MemoryReservation::new(memory),
+            evicted: RefCell::default(),
         })
     }
 
     pub(crate) fn partition(&self) -> &Rc<Partition> {
         &self.partition
+    }
+
+    pub(crate) fn memory(&self) -> &CoordinatorMemory {
+        self.reservation.memory()
+    }
+
+    pub(crate) fn cached_bytes(&self) -> u64 {
+        self.reservation.cached_bytes()
+    }
+
+    pub(crate) fn evicted(&self) -> Rc<M::Evicted> {
+        self.evicted.borrow().clone()
     }
 
     pub(super) fn is_in_cluster(&self) -> bool {
@@ -254,6 +278,16 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         }
     }
 
+    /// Changes the state machine in a way that needs no record. Returns `None` unless it is loaded.
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut M) -> T) -> Option<T> {
+        let Phase::Serving(machine) = &mut *self.state.borrow_mut() else {
+            return None;
+        };
+        let result = change(machine);
+        self.reservation.follow(&mut **machine);
+        Some(result)
+    }
+
     /// Activates a fully loaded state machine. Returns false if the records that it writes on
     /// activation could not be appended, in which case it must be reloaded.
     pub(crate) fn serve(&self, machine: M, read: LoadedBytes, topics: &dyn Topics) -> bool {
@@ -282,7 +316,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
     /// Records a failed load. Requests are rejected until a retry succeeds.
     pub(super) fn note_failed_load(&self) {
         count(Counter::CoordinatorLoadFailures);
-        self.reservation.clear();
+        self.release_state();
         if let Phase::Loading { failed } = &mut *self.state.borrow_mut() {
             *failed = true;
         }
@@ -294,16 +328,30 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
     }
 
     /// Records the memory usage of a state machine that is being loaded.
-    pub(super) fn note_loading(&self, bytes: u64) {
+    pub(crate) fn note_loading(&self, machine: &M) {
         if self.is_loading() {
-            self.reservation.set(bytes);
+            self.reservation.set(machine.bytes());
+            self.reservation.set_cached(machine.cached_bytes());
         }
+    }
+
+    /// Releases the memory and the evicted state of a state machine that was dropped.
+    pub(super) fn release_state(&self) {
+        self.reservation.clear();
+        self.evicted.take();
+    }
+
+    /// Drops the state machine, and fails the pending requests. The caller must start a load.
+    pub(crate) fn unload(&self) {
+        *self.state.borrow_mut() = Phase::Loading { failed: false };
+        self.release_state();
+        self.waiting.fail_all(CoordinatorError::NotAvailable);
     }
 
     /// Closes the coordinator and fails pending requests with NOT_COORDINATOR.
     pub(crate) fn close(&self) {
         *self.state.borrow_mut() = Phase::Closed;
-        self.reservation.clear();
+        self.release_state();
         self.waiting.fail_all(CoordinatorError::NotCoordinator);
     }
 
@@ -313,18 +361,16 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         request: M::Request,
         requester: Option<Owner>,
         topics: &dyn Topics,
-    ) -> Submitted<M::Reply> {
+    ) -> Submitted<M> {
         // A request that runs no step leaves the state machine intact.
         let without_step = |submission: Submission<M::Reply>| Submitted {
             submission,
             step_ok: true,
+            postponed: None,
         };
 
-        if let Some(rejection) = self.rejection() {
+        if let Some(rejection) = self.rejection_of(&request) {
             return without_step(Submission::Rejected(rejection));
-        }
-        if M::may_write(&request) && self.is_write_blocked() {
-            return without_step(Submission::Rejected(CoordinatorError::NotAvailable));
         }
         let Some((request_id, slot)) = self.waiting.begin() else {
             return without_step(Submission::Rejected(CoordinatorError::NotAvailable));
@@ -340,6 +386,57 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
             return without_step(Submission::Accepted(request_id, slot));
         }
 
+        let mut submitted = without_step(Submission::Accepted(request_id, slot));
+        if M::must_postpone(self, &request) {
+            submitted.postponed = Some(Postponed {
+                request_id,
+                request,
+                requester,
+            });
+        } else {
+            submitted.step_ok = self.handle(request_id, request, requester, topics);
+        }
+        submitted
+    }
+
+    /// Returns the error for a request that the coordinator cannot take now.
+    fn rejection_of(&self, request: &M::Request) -> Option<CoordinatorError> {
+        self.rejection().or_else(|| {
+            let is_blocked = M::may_write(request) && self.is_write_blocked();
+            is_blocked.then_some(CoordinatorError::NotAvailable)
+        })
+    }
+
+    /// Returns whether a postponed request can be handled now. If not, it is no longer pending.
+    pub(crate) fn may_resume(&self, postponed: &Postponed<M>) -> bool {
+        if let Some(rejection) = self.rejection_of(&postponed.request) {
+            self.fail(postponed.request_id, rejection);
+        }
+        self.is_pending(postponed.request_id)
+    }
+
+    /// Returns whether a caller still waits for the reply to a request.
+    pub(crate) fn is_pending(&self, request_id: u64) -> bool {
+        self.waiting.contains(request_id)
+    }
+
+    /// Completes a pending request with an error.
+    pub(crate) fn fail(&self, request_id: u64, error: CoordinatorError) {
+        let completed = CompletedReply {
+            result: Err(error),
+            end_offset: None,
+        };
+        self.waiting.complete(request_id, completed);
+    }
+
+    /// Passes a pending request to the state machine. Returns false if it must be reloaded.
+    pub(crate) fn handle(
+        &self,
+        request_id: u64,
+        request: M::Request,
+        requester: Option<Owner>,
+        topics: &dyn Topics,
+    ) -> bool {
         // The guard removes the pending request if the step panics.
         let guard = PendingGuard {
             waiting: &self.waiting,
@@ -357,10 +454,7 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
             machine.handle(&context, topics, ReplyTo(request_id), request)
         });
         std::mem::forget(guard);
-        Submitted {
-            submission: Submission::Accepted(request_id, slot),
-            step_ok,
-        }
+        step_ok
     }
 
     /// Cancels a request whose caller stopped waiting for the reply.
@@ -399,11 +493,8 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
 
     /// Applies a transaction marker that was written to the coordinator's partition.
     pub(crate) fn transaction_ended(&self, producer_id: i64, commits: bool) {
-        if let Phase::Serving(machine) = &mut *self.state.borrow_mut() {
-            let is_committed = mutant::mutate(Mutant::AbortedOffsetsCount, commits, |_| true);
-            machine.replay_txn_marker(producer_id, is_committed);
-            self.reservation.follow(&mut **machine);
-        }
+        let is_committed = mutant::mutate(Mutant::AbortedOffsetsCount, commits, |_| true);
+        self.update(|machine| machine.replay_txn_marker(producer_id, is_committed));
     }
 
     /// Takes the follow-up work emitted since the last call.
@@ -567,8 +658,6 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
             coordinator = M::NAME,
             "failed to append coordinator records; reloading state"
         );
-        *self.state.borrow_mut() = Phase::Loading { failed: false };
-        self.reservation.clear();
 
         // Fail the requests that the failed step replied to, and then all others. A request that
         // can never be written gets a non-retriable error.
@@ -578,14 +667,9 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
             _ => CoordinatorError::NotAvailable,
         };
         for (to, _) in replies {
-            let result = Err(rejection);
-            let completed = CompletedReply {
-                result,
-                end_offset: None,
-            };
-            self.waiting.complete(to.0, completed);
+            self.fail(to.0, rejection);
         }
-        self.waiting.fail_all(CoordinatorError::NotAvailable);
+        self.unload();
     }
 
     /// Returns the number that identifies the current state machine instance. It changes with every
@@ -670,13 +754,14 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         if let Phase::Serving(machine) = &*self.state.borrow() {
             machine.check_invariants();
             assert_eq!(machine.bytes(), self.reservation.bytes());
+            assert_eq!(machine.cached_bytes(), self.cached_bytes());
         }
         self.reservation.bytes()
     }
 }
 
 /// Builds one batch from `records`, transactional if `transaction` gives a producer ID and epoch.
-pub(super) fn batch_of(records: &[Record], transaction: Option<ProducerIdAndEpoch>) -> Bytes {
+pub(crate) fn batch_of(records: &[Record], transaction: Option<ProducerIdAndEpoch>) -> Bytes {
     let timestamp = wall_clock_ms();
     let mut builder = BatchBuilder::new();
     if let Some(producer) = transaction {

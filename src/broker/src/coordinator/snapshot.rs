@@ -59,19 +59,34 @@ async fn write<M: CoordinatorKind>(
     // Write the state in pieces. The state machine keeps serving requests between them, and the
     // cursor `after` says where the previous piece ended.
     let mut after = None;
+    let mut held_back = Vec::new();
     loop {
         let taken = runtime.snapshot_after(load_count, after.as_ref(), PIECE_BYTES);
         let Some((records, next)) = taken else {
             return Ok(None);
         };
         if !records.is_empty() {
-            writer.push(&batch_of(&records, None)).await?;
+            let piece = batch_of(&records, None);
+            if M::EVICTS {
+                held_back.push(piece);
+            } else {
+                writer.push(&piece).await?;
+            }
         }
         if next.is_none() {
             break;
         }
         after = next;
         yield_now().await;
+    }
+
+    // The evicted state is read last, so that it includes what was evicted in the meantime. It is
+    // written first, because the state in memory may be newer and must replace it in a load.
+    if !M::snapshot_evicted(runtime, &mut writer).await? {
+        return Ok(None);
+    }
+    for piece in held_back {
+        writer.push(&piece).await?;
     }
 
     // Wait for the commit before finishing. The snapshot may reflect any record appended so far,

@@ -5,6 +5,7 @@
 //! - `markers` completes a decided transaction from the coordinator's shard, and `marker_append`
 //!   appends the markers on the leaders.
 //! - `channel` reaches the other brokers.
+//! - `eviction` keeps finished transactional IDs on disk.
 //!
 //! Invariant: the coordinator's log records that a partition is in a transaction before the
 //! partition has any of the transaction's batches. The first batch is appended once that record is
@@ -21,6 +22,7 @@
 
 mod add_partitions;
 mod channel;
+mod eviction;
 mod marker_append;
 mod markers;
 mod offsets;
@@ -30,29 +32,32 @@ use std::sync::Arc;
 
 use tailwater_coordinator::{CoordinatorError, Topics};
 use tailwater_metadata::TRANSACTIONS_TOPIC;
-use tailwater_partition::{Partition, PartitionTable};
+use tailwater_partition::{Partition, PartitionError, PartitionTable};
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_storage::TopicPartition;
+use tailwater_storage::{SnapshotWriter, TopicPartition};
 use tailwater_transaction::{
     Added, Init, Reply, Request, TransactionConfig, TransactionCoordinatorShard, TxnMarkerRequest,
 };
 
 use crate::broker::{Broker, BrokerShard};
 use crate::coordinator::{
-    CoordinatorKind, CoordinatorRuntime, Coordinators, InternalTopic, call_all, call_each,
-    call_one, call_parked, node_of,
+    CoordinatorKind, CoordinatorRuntime, Coordinators, InternalTopic, Postponed, call_all,
+    call_each, call_one, call_parked, node_of,
 };
 use crate::{BrokerError, ResponseBudget};
 
 pub use add_partitions::ProducerTransaction;
 pub(crate) use add_partitions::{add_or_verify_partitions, not_in_transaction};
 pub use channel::{Attempt, MarkerTarget, PEER_WAIT_MAX, TransactionChannel};
+pub(crate) use eviction::Evictor;
 pub use tailwater_coordinator::ProducerIdAndEpoch;
 pub use tailwater_transaction::{
     AddPartitions, Described, EndRequest, Filters, Listed, Partitions, State, TransactionError,
 };
 
 impl CoordinatorKind for TransactionCoordinatorShard {
+    type Evicted = eviction::EvictedIds;
+
     const TOPIC: &'static InternalTopic = &InternalTopic {
         name: TRANSACTIONS_TOPIC,
         partitions_key: "transaction.state.log.num.partitions",
@@ -64,9 +69,9 @@ impl CoordinatorKind for TransactionCoordinatorShard {
         ],
     };
     const NAME: &'static str = "transactions";
-    // Transactional IDs are kept for days after their last use, so leave half of the budget for
-    // groups where there are no owners to share it.
+    // Leave half of the budget for groups where there are no owners to share it.
     const MEMORY_DIVISOR: u64 = 2;
+    const EVICTS: bool = true;
 
     fn coordinators(broker: &BrokerShard) -> &Coordinators<Self> {
         &broker.transactions
@@ -120,6 +125,37 @@ impl CoordinatorKind for TransactionCoordinatorShard {
             Reply::Ended(_) if mutant::is_injected(Mutant::EndTxnAckedEarly) => 0,
             _ => end,
         }
+    }
+
+    fn must_postpone(runtime: &CoordinatorRuntime<Self>, request: &Request) -> bool {
+        eviction::must_postpone(runtime, request)
+    }
+
+    fn resume(
+        broker: &Rc<BrokerShard>,
+        runtime: &Rc<CoordinatorRuntime<Self>>,
+        postponed: Postponed<Self>,
+    ) {
+        eviction::resume(broker, runtime, postponed);
+    }
+
+    fn evict_if_due(broker: &Rc<BrokerShard>, runtime: &Rc<CoordinatorRuntime<Self>>) {
+        eviction::maintain(broker, runtime);
+    }
+
+    async fn evict_while_loading(
+        broker: &BrokerShard,
+        runtime: &CoordinatorRuntime<Self>,
+        machine: &mut Self,
+    ) -> Result<(), BrokerError> {
+        Box::pin(eviction::evict_while_loading(broker, runtime, machine)).await
+    }
+
+    async fn snapshot_evicted(
+        runtime: &CoordinatorRuntime<Self>,
+        writer: &mut SnapshotWriter,
+    ) -> Result<bool, PartitionError> {
+        eviction::write_to_snapshot(runtime, writer).await
     }
 }
 
@@ -324,7 +360,8 @@ impl Broker {
         responses.into_iter().map(described).collect()
     }
 
-    /// Lists transactional IDs; only this shard's on a [`Broker::direct`] handle.
+    /// Lists transactional IDs; only this shard's on a [`Broker::direct`] handle. The list has all
+    /// matching IDs with an open or ending transaction, and as many others as fit in memory.
     pub async fn list_transactions(&self, filters: Filters) -> TxnResult<Vec<Listed>> {
         let requested = call_all::<TransactionCoordinatorShard>(
             &self.inner,

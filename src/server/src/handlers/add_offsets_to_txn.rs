@@ -30,7 +30,7 @@ pub(crate) async fn handle(
         } else if !authorizer.authorize_group(Operation::Read, &request.group_id) {
             GROUP_AUTHORIZATION_FAILED
         } else {
-            add_offsets_partition(shard, context.header.version, &request).await
+            add_offsets_partition(shard, context, &request).await
         };
     let response = AddOffsetsToTxnResponse::default().with_error_code(error_code);
     Response::AddOffsetsToTxn(response)
@@ -40,7 +40,7 @@ pub(crate) async fn handle(
 /// code.
 async fn add_offsets_partition(
     shard: &Shard,
-    version: i16,
+    context: &RequestContext,
     request: &AddOffsetsToTxnRequest,
 ) -> i16 {
     if let Err(error) = shard.broker.ensure_group_coordinators().await {
@@ -60,8 +60,8 @@ async fn add_offsets_partition(
         version: 0,
         partitions,
     };
-    match shard.broker.add_to_transaction(add).await {
+    match context.charging_broker(shard).add_to_transaction(add).await {
         Ok(()) => NONE,
-        Err(error) => code(error, version, FENCED_FROM),
+        Err(error) => code(error, context.header.version, FENCED_FROM),
     }
 }

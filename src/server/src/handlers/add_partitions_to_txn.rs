@@ -54,7 +54,7 @@ pub(crate) async fn handle(
         let results = transactions.map(|transaction| async move {
             AddPartitionsToTxnResult::default()
                 .with_transactional_id(transaction.transactional_id.clone())
-                .with_topic_results(add_or_verify(shard, authorizer, version, transaction).await)
+                .with_topic_results(add_or_verify(shard, context, authorizer, transaction).await)
         });
         let results = join_in_chunks(results).await;
         return Response::AddPartitionsToTxn(response.with_results_by_transaction(results));
@@ -68,7 +68,7 @@ pub(crate) async fn handle(
         .with_topics(request.v3_and_below_topics);
     let results =
         if authorizer.authorize_transactional_id(Operation::Write, &transaction.transactional_id) {
-            add_or_verify(shard, authorizer, version, transaction).await
+            add_or_verify(shard, context, authorizer, transaction).await
         } else {
             reply(transaction.topics, |_, _| {
                 TRANSACTIONAL_ID_AUTHORIZATION_FAILED
@@ -81,10 +81,11 @@ pub(crate) async fn handle(
 /// reports the partitions that are not part of the transaction.
 async fn add_or_verify(
     shard: &Shard,
+    context: &RequestContext,
     authorizer: &Authorizer<'_>,
-    version: i16,
     transaction: AddPartitionsToTxnTransaction,
 ) -> Vec<AddPartitionsToTxnTopicResult> {
+    let version = context.header.version;
     let topics = transaction.topics;
     let partitions = partitions_of(topics.iter().map(|topic| (&topic.name, &topic.partitions)));
 
@@ -134,7 +135,13 @@ async fn add_or_verify(
         if transaction.verify_only {
             shard.broker.verify_in_transaction(add).await
         } else {
-            let added = shard.broker.add_to_transaction(add).await;
+            // Only a client's own request shows whether an administrator is asking.
+            let broker = if version < BATCHED_FROM {
+                &context.charging_broker(shard)
+            } else {
+                &shard.broker
+            };
+            let added = broker.add_to_transaction(add).await;
             added.map(|()| Partitions::new())
         }
     });

@@ -18,8 +18,8 @@ use tailwater_coordinator::{
 };
 
 use super::{
-    CoordinatorResult, MemoryUsage, ScanPosition, Timer, TransactionCoordinatorShard, TxnEntry,
-    concurrent_txn_reply, estimated_bytes,
+    CoordinatorResult, EvictionState, MemoryUsage, ScanPosition, Timer,
+    TransactionCoordinatorShard, TxnEntry, concurrent_txn_reply, estimated_bytes,
 };
 use crate::error::TransactionError;
 use crate::metadata::State;
@@ -43,6 +43,7 @@ impl CoordinatorShard for TransactionCoordinatorShard {
             expiry_timer: None,
             scan_position: ScanPosition::NotStarted,
             memory: MemoryUsage::default(),
+            eviction: EvictionState::default(),
         }
     }
 
@@ -56,6 +57,10 @@ impl CoordinatorShard for TransactionCoordinatorShard {
 
     fn bytes(&self) -> u64 {
         self.memory.bytes
+    }
+
+    fn cached_bytes(&self) -> u64 {
+        self.memory.finished_bytes + self.eviction.tombstone_bytes
     }
 
     fn take_charges(&mut self) -> Charges {
@@ -100,11 +105,7 @@ impl CoordinatorShard for TransactionCoordinatorShard {
     }
 
     fn is_at_limit(reply: &Reply) -> bool {
-        matches!(
-            reply,
-            Reply::Initialized(Err(TransactionError::LimitReached))
-                | Reply::Added(Err(TransactionError::LimitReached))
-        )
+        matches!(reply, Reply::Added(Err(TransactionError::LimitReached)))
     }
 
     fn replay(&mut self, record: &Record, _transaction: Option<i64>) -> Result<(), RecordError> {
@@ -114,7 +115,7 @@ impl CoordinatorShard for TransactionCoordinatorShard {
         };
         match &record.value {
             Some(value) => self.insert(&id, TxnEntry::new(records::decode(value)?)),
-            None => self.remove(&id),
+            None => self.delete(&id),
         }
         Ok(())
     }
@@ -256,9 +257,14 @@ impl CoordinatorShard for TransactionCoordinatorShard {
 
     fn check_invariants(&self) {
         let mut bytes = 0;
+        let mut finished_bytes = 0;
         let mut timers = usize::from(self.expiry_timer.is_some());
         for (id, entry) in &self.ids {
-            bytes += estimated_bytes(id, &entry.metadata);
+            if entry.metadata.state.is_finished() {
+                finished_bytes += estimated_bytes(id, &entry.metadata);
+            } else {
+                bytes += estimated_bytes(id, &entry.metadata);
+            }
             timers += usize::from(entry.timeout_timer.is_some())
                 + usize::from(entry.defer_timer.is_some());
 
@@ -276,16 +282,18 @@ impl CoordinatorShard for TransactionCoordinatorShard {
                 "{id}: timeout is set without an open transaction"
             );
             assert!(
-                !matches!(
-                    state,
-                    State::Empty | State::CompleteAbort | State::CompleteCommit
-                ) || entry.metadata.partitions.is_empty(),
+                !entry.is_copied || state.is_finished(),
+                "{id}: an unfinished transaction is being evicted"
+            );
+            assert!(
+                !state.is_finished() || entry.metadata.partitions.is_empty(),
                 "{id}: empty or completed transaction still has partitions"
             );
         }
 
         assert_eq!(
-            bytes, self.memory.bytes,
+            (bytes, finished_bytes),
+            (self.memory.bytes, self.memory.finished_bytes),
             "memory accounting of transactional IDs is wrong"
         );
         assert_eq!(

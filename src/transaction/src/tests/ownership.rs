@@ -9,27 +9,36 @@ fn act_as(harness: &mut Harness, principal: &str, priority: Priority) {
     });
 }
 
-/// Initializes a transactional ID. Returns false if the memory limit rejects it.
-fn init_id(harness: &mut Harness, id: &str) -> bool {
+/// Initializes a transactional ID, and opens a transaction. Returns false if the memory limit
+/// rejects that.
+fn open(harness: &mut Harness, id: &str) -> bool {
     let request = Request::Init(Init {
         id: id.into(),
         timeout_ms: MINUTE_MS,
         expected: None,
         new_producer_id: 1,
     });
-    match harness.call(request) {
-        Reply::Initialized(Ok(_)) => true,
-        Reply::Initialized(Err(TransactionError::LimitReached)) => false,
+    let Reply::Initialized(Ok(producer)) = harness.call(request) else {
+        panic!("the memory limit must not reject an ID");
+    };
+
+    let add = AddPartitions {
+        id: id.into(),
+        ..add_request(producer, &[0])
+    };
+    match harness.call(Request::Add(add)) {
+        Reply::Added(Ok(_)) => true,
+        Reply::Added(Err(TransactionError::LimitReached)) => false,
         other => panic!("{other:?}"),
     }
 }
 
-/// Lets `principal` create transactional IDs until it is rejected. Returns their number.
+/// Lets `principal` open transactions until it is rejected. Returns their number.
 fn fill(harness: &mut Harness, principal: &str, priority: Priority) -> usize {
     act_as(harness, principal, priority);
     let numbers = 0..;
     numbers
-        .take_while(|number| init_id(harness, &format!("{principal}-{number}")))
+        .take_while(|number| open(harness, &format!("{principal}-{number}")))
         .count()
 }
 
@@ -45,11 +54,17 @@ fn greedy_users_leave_room_for_others_also_after_a_restart() {
     assert_eq!(harness.charges, charges);
 
     act_as(&mut harness, "a", Priority::Normal);
-    assert!(!init_id(&mut harness, "a-more"));
-    assert!(init_id(&mut harness, "a-0"), "an ID stays usable");
-    assert!(!init_id(&mut harness, "b-0"), "a takeover needs room");
+    assert!(!open(&mut harness, "a-more"));
     assert!(fill(&mut harness, "newcomer", Priority::Normal) > 0);
     assert!(fill(&mut harness, "admin", Priority::Reserved) > 10);
+
+    // Finished IDs are charged to nobody.
+    harness.advance(Duration::from_mins(1));
+    while !harness.work.is_empty() {
+        harness.write_markers();
+    }
+    assert_eq!(harness.charges, Charges::default());
+    assert_eq!(harness.coordinator.bytes(), 0);
 }
 
 #[test]
