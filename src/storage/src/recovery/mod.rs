@@ -36,7 +36,8 @@
 //!
 //! - Nothing says that D was durable, so D is a *torn* write that was never acknowledged as
 //!   durable. The WAL ends after C, and the log at offset 160. The records from 100 on stay in the
-//!   old WAL file until a segment flush moves them.
+//!   old WAL file until a segment flush moves them. D may also have been damaged after its fsync,
+//!   so the report names its offsets ([`torn`]).
 //! - C is valid, but nothing proves that it was fsynced. It is copied to a new file and fsynced
 //!   there before anyone can read it.
 //! - Generation 5 seals the WAL after C. Even if D is readable at a later startup, it cannot bring
@@ -65,6 +66,7 @@ mod rounds;
 mod scan;
 mod seal;
 mod staging_replay;
+mod torn;
 
 use self::directories::UnknownTopics;
 use std::collections::BTreeMap;
@@ -85,6 +87,7 @@ pub(crate) use self::inspect::{KnownTopics, inspect};
 use self::previous::PreviousState;
 use self::replay::{MetadataEntries, Partition, Replay};
 use self::rounds::{CheckedLog, RoundFiles};
+pub use self::torn::TornWrites;
 use crate::config::StorageConfig;
 use crate::dir_meta::{DataDirMeta, LOCK_NAME, Mode};
 use crate::encryption::Keyring;
@@ -129,6 +132,8 @@ pub struct RecoveryReport {
     pub replayed_bytes: u64,
     /// Number of torn writes: at the ends of previous WALs, and of large appends to segments.
     pub torn_tails: usize,
+    /// What those writes contained.
+    pub torn_writes: TornWrites,
     /// Corruption found in acknowledged data.
     pub corruption: Vec<Corrupt>,
     /// Partitions taken offline because of corruption.
@@ -273,6 +278,10 @@ async fn recover_all(
     // Rebuild the logs, and decide which ones still exist.
     let selecting = select_logs(config, &mut state, known_topics, &mut report);
     let mut selected = Box::pin(selecting).await?;
+
+    // Report the records that the logs have lost with the torn writes.
+    rounds::list_torn(&selected.rounds, &mut state.previous.torn);
+    report.torn_writes = std::mem::take(&mut state.previous.torn).into_report(&selected.logs);
 
     // In an encrypted directory, the remaining logs must have their topics' keys, and the keys of
     // the topics to be deleted are no longer needed.

@@ -29,6 +29,7 @@ use super::open::{self, HeaderlessFile};
 use super::replay::{FileLocation, Replay};
 use super::rewrite_tail::UnsyncedTail;
 use super::scan::{KnownBounds, OldWal};
+use super::torn::TornEntries;
 use super::{RecoveryReport, checkpoint_validation, seal, staging_replay};
 use crate::checkpoint::format::Seal;
 use crate::checkpoint::reader::{self, CheckpointFile, InvalidCheckpoint};
@@ -199,6 +200,7 @@ pub(super) struct PreviousGenerations {
     /// The files of all WALs. Recovered extents refer to them by index.
     pub(super) files: Vec<OldFileInfo>,
     pub(super) unsynced_tails: Vec<UnsyncedTail>,
+    pub(super) torn: TornEntries,
 }
 
 /// Scans all WALs, and classifies invalid WAL batches and checkpoints.
@@ -275,7 +277,7 @@ impl PreviousGenerations {
         replay.wal = key;
         replay.has_metadata = wal.shard == METADATA_SHARD;
         replay.cancelled = cancelled.clone().map(BTreeSet::from_iter);
-        let scanned = wal.scan(known, replay).await;
+        let scanned = wal.scan(known, replay, &mut self.torn).await;
         replay.end_unconfirmed(end_marker.map_or(0, |end_marker| end_marker.durable_lsn));
         replay.apply_end_marker(end_marker, known.from_lsn);
 

@@ -28,6 +28,7 @@ use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{DmaBuf, File, IoClass, OpenOptions, SharedBuf, dir};
 
 use super::replay::{Partition, Replay, UnconfirmedRound};
+use super::torn::TornEntries;
 use crate::bypass::WRITE_BYTES_MAX;
 use crate::checkpoint::format::Seal;
 use crate::config::StorageConfig;
@@ -179,6 +180,15 @@ pub(super) fn cancel_torn(checked: &[CheckedLog], seals: &mut [Seal]) -> usize {
         seal.cancelled.push(round.location.lsn);
     }
     torn.count()
+}
+
+/// Adds the records of the torn rounds to `entries`.
+pub(super) fn list_torn(checked: &[CheckedLog], entries: &mut TornEntries) {
+    for log in checked {
+        if let Some(last) = log.torn.last() {
+            entries.add_records(log.tp, last.end_offset());
+        }
+    }
 }
 
 /// Makes the complete rounds durable. `generation` is the new broker run.

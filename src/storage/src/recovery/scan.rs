@@ -31,6 +31,7 @@ use bytes::Bytes;
 use tailwater_shards::mutant::{self, Mutant};
 
 use super::classification::Classification;
+use super::torn::TornEntries;
 use crate::config::{BLOCK, blocks};
 use crate::error::Corrupt;
 use crate::ids::{Generation, WalId};
@@ -390,11 +391,13 @@ impl OldWal {
         })
     }
 
-    /// Scans the WAL and passes every entry to `sink`, in order.
+    /// Scans the WAL and passes every entry to `sink`, in order. Adds the entries of a torn tail to
+    /// `torn`.
     pub(crate) async fn scan(
         &mut self,
         known: KnownBounds,
         sink: &mut impl ScanSink,
+        torn: &mut TornEntries,
     ) -> ScanResult {
         let mut state = ScanState::new(known);
         while known.seal.is_none_or(|seal| state.lsn < seal) {
@@ -411,6 +414,12 @@ impl OldWal {
                         .await
                         .is_break()
                     {
+                        // Every WAL ends with an invalid position. It is a torn write only if
+                        // something was written at or after it.
+                        let later = state.later_batches.iter().flatten().map(|batch| batch.at);
+                        let later: Vec<u64> = later.filter(|at| *at > state.lsn).collect();
+                        let reading = torn.read_tail(self, state.lsn, &later);
+                        state.scanned.torn = Box::pin(reading).await;
                         break;
                     }
                 }
@@ -450,10 +459,6 @@ impl OldWal {
                 [0; 3]
             });
         if Classification::for_wal_batch(lsn, durable_lsns) == Classification::Torn {
-            // Every WAL ends with an invalid position. Report a torn write only if something was
-            // written at or after it.
-            state.scanned.torn =
-                evidence.next.is_some() || matches!(found, ReadOutcome::Broken(..));
             return ControlFlow::Break(());
         }
 
@@ -703,15 +708,15 @@ impl ScanState {
 }
 
 /// The size of a WAL batch, as inferred without its header.
-struct BatchShape {
-    entries: usize,
+pub(super) struct BatchShape {
+    pub(super) entries: usize,
     /// The length in bytes, including padding.
     length: usize,
 }
 
 /// Infers the shape of the batch at `lsn`, whose header is corrupt. `block` is its first block, and
 /// its entry headers must end within `rest` bytes.
-async fn infer_shape(
+pub(super) async fn infer_shape(
     file: &mut OldFile,
     lsn: u64,
     block: &Bytes,

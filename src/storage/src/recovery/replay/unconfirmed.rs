@@ -36,6 +36,13 @@ pub(crate) struct UnconfirmedRound {
     body: Bytes,
 }
 
+impl UnconfirmedRound {
+    /// Returns the offset after the round's last record.
+    pub(crate) fn end_offset(&self) -> i64 {
+        self.header.end
+    }
+}
+
 impl Replay {
     /// Returns whether the seal of the WAL being scanned cancels the entry whose body is at `lsn`.
     pub(super) fn is_cancelled(&self, header: &EntryHeader, lsn: u64) -> bool {
