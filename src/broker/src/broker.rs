@@ -28,7 +28,7 @@ use crate::routing::Routing;
 use crate::schema_ids::SchemaIds;
 use crate::shard_load::{LoadInbox, LoadMeter};
 use crate::share::Shares;
-use crate::transaction::TransactionChannel;
+use crate::transaction::{Evictor, TransactionChannel};
 use crate::{BrokerError, ControlPlane, fetch};
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -39,7 +39,7 @@ use tailwater_metadata::config::BrokerSettings;
 use tailwater_metadata::{
     BudgetStatus, MetadataImage, MetadataState, Nodes, PartitionState, Topic,
 };
-use tailwater_partition::{PartitionStats, PartitionTable, ReplicaContext};
+use tailwater_partition::{PartitionStats, PartitionTable, ProducerBudget, ReplicaContext};
 use tailwater_record::Workspace;
 use tailwater_shards::sync::{Notify, Semaphore};
 use tailwater_shards::{Mesh, ShardId, UnattachedMesh};
@@ -211,6 +211,8 @@ pub(crate) struct BrokerShard {
     pub(crate) groups: Coordinators<GroupCoordinatorShard>,
     /// The transaction coordinators for the `__transaction_state` partitions that this shard owns.
     pub(crate) transactions: Coordinators<TransactionCoordinatorShard>,
+    /// What those coordinators share for evicting transactional IDs.
+    pub(crate) evictor: Evictor,
     /// The connections for transaction requests to other brokers; present in a cluster only.
     pub(crate) transaction_channel: OnceCell<Rc<dyn TransactionChannel>>,
     /// The memory budget shared by this shard's coordinators.
@@ -278,7 +280,8 @@ impl Broker {
         tailwater_shards::set_poll_mode(image.settings().poll);
         let fetches = Fetches::new(image.settings().fetch_sessions_max, shard, shards);
         let context = ReplicaContext::new(config.nodes.id(shard), image.clone());
-        let partitions = PartitionTable::new(context.clone(), config.is_cluster_node);
+        let producers = ProducerBudget::new(storage.clone());
+        let partitions = PartitionTable::new(context.clone(), producers, config.is_cluster_node);
 
         let inner = Rc::new(BrokerShard {
             shard,
@@ -300,6 +303,7 @@ impl Broker {
             shares: Box::new(Shares::new()),
             groups: Coordinators::new(),
             transactions: Coordinators::new(),
+            evictor: Evictor::new(storage.clone()),
             transaction_channel: OnceCell::new(),
             coordinator_memory: CoordinatorMemory::new(storage.clone()),
             storage,
@@ -341,6 +345,7 @@ impl Broker {
         Mover::start(&inner);
         crate::remote::start(&inner);
         crate::shard_load::start(&inner);
+        crate::producer_memory::start(&inner);
         coordinator::start::<GroupCoordinatorShard>(&inner);
         coordinator::start::<TransactionCoordinatorShard>(&inner);
 
@@ -527,7 +532,7 @@ impl Broker {
 
     /// Returns the approximate memory used by this shard's coordinators, in bytes.
     pub fn coordinator_bytes(&self) -> u64 {
-        self.inner.coordinator_memory.bytes()
+        self.inner.coordinator_memory.total_bytes()
     }
 
     /// Returns how full the budgets of the metadata and of the coordinators are.

@@ -300,6 +300,10 @@ impl BrokerError {
 fn producer_error_code(error: ProducerError) -> i16 {
     match error {
         ProducerError::OutOfOrderSequence { .. } => code::OUT_OF_ORDER_SEQUENCE_NUMBER,
+        // Clients report this code to the application. After UNKNOWN_PRODUCER_ID or
+        // OUT_OF_ORDER_SEQUENCE_NUMBER, the Java client and franz-go would send the batch again in
+        // a new epoch, which would write the duplicate after all.
+        ProducerError::Evicted { .. } => code::UNKNOWN_SERVER_ERROR,
         ProducerError::InvalidEpoch { .. } => code::INVALID_PRODUCER_EPOCH,
         ProducerError::NotTransactional { .. } => code::INVALID_TXN_STATE,
         ProducerError::VerificationExpired => code::NOT_ENOUGH_REPLICAS,

@@ -28,6 +28,7 @@ pub mod offsets;
 mod placement;
 pub mod produce;
 mod producer_ids;
+mod producer_memory;
 mod remote;
 mod replica_manager;
 mod response_budget;

@@ -129,7 +129,7 @@ fn move_pauses(totals: &BrokerTotals) -> MetricFamily {
     )
 }
 
-fn broker(totals: &BrokerTotals) -> [MetricFamily; 6] {
+fn broker(totals: &BrokerTotals) -> [MetricFamily; 7] {
     let memory = totals.memory.iter();
     let memory = memory.map(|(pool, bytes)| ([(*pool).to_owned()], *bytes));
     let errors = totals.errors.iter();
@@ -143,6 +143,11 @@ fn broker(totals: &BrokerTotals) -> [MetricFamily; 6] {
         gauge("tailwater_topics", "Topics in the cluster.").value(Some(totals.topic_count)),
         gauge("tailwater_partitions", "Partitions in the cluster.")
             .value(Some(totals.partition_count)),
+        gauge(
+            "tailwater_producer_states",
+            "Idempotent and transactional producers, counted once for each local replica.",
+        )
+        .value(Some(totals.producer_states)),
         gauge("tailwater_memory_used_bytes", "Memory in use, by pool.").samples(["pool"], memory),
         MetricFamily::counter(
             "tailwater_request_errors",

@@ -24,7 +24,7 @@ use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::now;
 use tailwater_storage::{Durability, StorageError};
 
-use crate::follower::{NO_PRODUCER_EXPIRATION_MS, effective_expiration_ms};
+use crate::follower::effective_expiration_ms;
 use crate::producer_state::SequenceCheck;
 use crate::replica_context::LARGE_BATCH_BYTES;
 use crate::{
@@ -169,13 +169,8 @@ impl Partition {
             })?;
 
         if header.has_producer_id() {
-            self.producers().append(
-                header,
-                producer_owner,
-                appended.base_offset,
-                now_ms,
-                producer_expiration_ms,
-            );
+            self.producers()
+                .append(header, producer_owner, appended.base_offset, now_ms);
         }
         Ok(appended)
     }
@@ -203,13 +198,8 @@ impl Partition {
 
         // Track the open transaction, which holds back the last stable offset.
         if header.attributes.is_transactional() {
-            self.producers().append(
-                header,
-                ProducerOwner::UNKNOWN,
-                appended.base_offset,
-                now_ms,
-                NO_PRODUCER_EXPIRATION_MS,
-            );
+            self.producers()
+                .append(header, ProducerOwner::UNKNOWN, appended.base_offset, now_ms);
         }
         Ok(appended)
     }
@@ -317,6 +307,11 @@ impl Partition {
             return Err(ProducerError::VerificationExpired);
         }
         Ok(())
+    }
+
+    /// Returns the number of tracked producers.
+    pub fn producer_count(&self) -> usize {
+        self.producers().usage().producers
     }
 
     /// Returns the tracked producers, sorted by ID.

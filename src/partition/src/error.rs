@@ -103,6 +103,15 @@ pub enum ProducerError {
         /// The producer's last sequence, or -1 if it has none.
         last: i32,
     },
+    /// The producer's state was evicted, and the batch may repeat one that is in the log.
+    #[error(
+        "the broker has evicted the state of producer {producer_id} for lack of memory, and cannot \
+         tell whether it has stored this batch before; the batch was not appended now"
+    )]
+    Evicted {
+        /// The producer ID.
+        producer_id: i64,
+    },
     /// The producer epoch is stale.
     #[error("epoch {got} of producer {producer_id} is stale; its current epoch is {current}")]
     InvalidEpoch {

@@ -59,8 +59,7 @@ impl Partition {
         }
     }
 
-    /// Appends a batch of the leader unchanged. `producer_expiration_ms` is
-    /// `producer.id.expiration.ms`.
+    /// Appends a batch of the leader unchanged.
     ///
     /// # Errors
     /// Fails if the partition is unavailable or is led here, if the batch's leader epoch is not in
@@ -69,10 +68,10 @@ impl Partition {
         &self,
         batch: Bytes,
         header: &BatchHeader,
-        producer_expiration_ms: i64,
+        _producer_expiration_ms: i64,
     ) -> Result<(), PartitionError> {
         self.check_follower()?;
-        self.copy_batch(batch, header, producer_expiration_ms)
+        self.copy_batch(batch, header)
     }
 
     /// Like [`Self::append_as_follower`], without checking the role.
@@ -80,7 +79,6 @@ impl Partition {
         &self,
         batch: Bytes,
         header: &BatchHeader,
-        producer_expiration_ms: i64,
     ) -> Result<(), PartitionError> {
         let got = header.partition_leader_epoch;
         let current = self.leader_epoch();
@@ -115,11 +113,7 @@ impl Partition {
         }
 
         // Track the producer's state as the leader did, so that this replica can take over.
-        let aborted = summary.and_then(|batch| {
-            let expiration_ms = effective_expiration_ms(producer_expiration_ms);
-            self.producers()
-                .copy(&batch, wall_clock_ms(), expiration_ms)
-        });
+        let aborted = summary.and_then(|batch| self.producers().copy(&batch, wall_clock_ms()));
         if let Some(aborted) = aborted {
             self.log().record_aborted(aborted);
         }
@@ -287,7 +281,7 @@ impl Partition {
             }
             for batch in batches(&step.bytes).flatten() {
                 if let Some(batch) = BatchSummary::of(&batch.header, &step.bytes[batch.range]) {
-                    producers.copy(&batch, wall_clock_ms(), NO_PRODUCER_EXPIRATION_MS);
+                    producers.copy(&batch, wall_clock_ms());
                 }
             }
             position = step.next;
@@ -304,7 +298,7 @@ impl Partition {
 
         // If the truncation has emptied the log, none of the old producers is kept.
         if end > self.log_start() {
-            producers.merge_from_before_truncation(before, end, wall_clock_ms());
+            producers.merge_from_before_truncation(before, end);
         }
         if self.log().is_replicated() {
             producers.enable_undo();

@@ -1,6 +1,6 @@
 //! The partitions that a shard owns.
 
-use crate::{Partition, PartitionError, ReplicaContext};
+use crate::{Partition, PartitionError, ProducerBudget, ReplicaContext};
 use hashbrown::HashMap;
 use rustc_hash::FxBuildHasher;
 use std::rc::Rc;
@@ -12,17 +12,28 @@ pub struct PartitionTable {
     partitions: HashMap<TopicPartition, Rc<Partition>, FxBuildHasher>,
     /// The source of the current metadata.
     context: Rc<ReplicaContext>,
+    producer_budget: Rc<ProducerBudget>,
     is_cluster_node: bool,
 }
 
 impl PartitionTable {
     /// Creates an empty table.
-    pub fn new(context: Rc<ReplicaContext>, is_cluster_node: bool) -> Self {
+    pub fn new(
+        context: Rc<ReplicaContext>,
+        producer_budget: Rc<ProducerBudget>,
+        is_cluster_node: bool,
+    ) -> Self {
         Self {
             partitions: HashMap::default(),
             context,
+            producer_budget,
             is_cluster_node,
         }
+    }
+
+    /// Returns the budget to which the partitions' producer states are charged.
+    pub fn producer_budget(&self) -> &Rc<ProducerBudget> {
+        &self.producer_budget
     }
 
     /// Returns the partition if it is open on this shard.
@@ -59,6 +70,7 @@ impl PartitionTable {
     /// # Panics
     /// Panics if the table already has it.
     pub fn insert(&mut self, partition: Rc<Partition>) {
+        self.producer_budget.add(&partition);
         let before = self.partitions.insert(partition.tp(), partition);
         assert!(before.is_none(), "a partition is opened once");
     }

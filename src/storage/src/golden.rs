@@ -180,8 +180,11 @@ fn checkpoint_format_is_stable() {
         }],
         metadata: Some((6, Bytes::from_static(b"metadata"))),
         partitions: vec![dropped, full_log_checkpoint()],
+        ..CheckpointRecord::default()
     };
-    let bytes = record.encode(7, 8, 0);
+    let slices = futures_util::FutureExt::now_or_never(record.encode(7, 8));
+    let mut bytes = slices.expect("a small record takes one step").concat();
+    bytes.resize(crate::config::blocks(bytes.len()), 0);
     assert_golden("checkpoint", &bytes);
     let header = CheckpointHeader::decode(&bytes).expect("header is valid");
     assert_eq!(CheckpointRecord::decode(&header, &bytes), Some(record));

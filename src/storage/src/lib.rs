@@ -61,6 +61,7 @@ mod recovery;
 mod replica;
 mod replica_drop;
 mod restore;
+mod scratch;
 mod segment;
 mod segment_flush;
 mod snapshot;
@@ -75,18 +76,20 @@ pub use encryption::{check_keys, rotate_keys};
 pub use error::{Corrupt, MetadataDecodeError, ReadError, StorageError};
 pub use ids::{Generation, Timeline, TopicPartition, owner};
 pub use log::{
-    AbortedTransaction, Appended, BatchSummary, CompactionPause, CopyLag, Durability, EpochEnd,
-    EpochStart, EvictableSegment, LocalRetention, LocalUsage, Log, LogObserver, Prefetch, Read,
-    RecoveredProducers, RemoteSummary, ScanStep, TimestampHit, UploadBacklog,
+    AbortedTransaction, Appended, BatchSummary, CheckpointScope, CompactionPause, CopyLag,
+    Durability, EpochEnd, EpochStart, EvictableSegment, LastBatches, LocalRetention, LocalUsage,
+    Log, LogObserver, Prefetch, ProducerPieces, Read, RecoveredProducers, RemoteSummary, ScanStep,
+    TimestampHit, UploadBacklog,
 };
 pub use log_move::MovedLog;
 pub use offsets::{DurableOffset, LogEndOffset, WrittenOffset};
 pub use recovery::{
-    MetadataReplay, Recovered, RecoveredShard, RecoveryReport, RecoveryTopicInfo, recover,
-    recover_cluster_node,
+    MetadataReplay, Recovered, RecoveredShard, RecoveryReport, RecoveryTopicInfo, TornWrites,
+    recover, recover_cluster_node,
 };
 pub use replica::{StoppedNode, is_standalone_directory, open_stopped_node};
 pub use restore::{ClusterPlan, DirectoryState, RestoreIdentity, check_restore_target};
+pub use scratch::{SCRATCH_PAGE_BYTES, ScratchPage, ScratchSpace};
 pub use snapshot::{SnapshotReader, SnapshotWriter};
 pub use storage::{Storage, WalPressure};
 pub use tailwater_encryption::{MasterKey, MasterKeys};

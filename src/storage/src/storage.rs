@@ -695,6 +695,12 @@ impl Storage {
         self.shared.wal.lend_tail_cache(bytes);
     }
 
+    /// Reduces the budget of the tail cache by another `bytes`, for producer state. Both reductions
+    /// together are capped at three quarters of the budget.
+    pub fn lend_to_producers(&self, bytes: usize) {
+        self.shared.wal.lend_tail_cache_to_producers(bytes);
+    }
+
     /// Returns the bytes used by the tail cache, the read cache and the cleaner.
     #[must_use]
     pub fn cached_bytes(&self) -> usize {

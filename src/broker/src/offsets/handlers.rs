@@ -108,11 +108,10 @@ pub(super) async fn handle_describe_producers(
         if budget.is_exceeded() {
             return Err(BrokerError::ResponseTooLarge);
         }
-        let active = partition.active_producers();
-        if !budget.try_charge(active.len() * PRODUCER_BYTES) {
+        if !budget.try_charge(partition.producer_count() * PRODUCER_BYTES) {
             return Err(BrokerError::ResponseTooLarge);
         }
-        Ok(active)
+        Ok(partition.active_producers())
     };
 
     // Yield now and then while collecting, according to the number of producers

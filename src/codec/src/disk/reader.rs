@@ -135,6 +135,13 @@ impl<'a> Reader<'a> {
             .collect()
     }
 
+    /// Returns whether all input has been read.
+    #[inline]
+    #[must_use]
+    pub fn is_at_end(&self) -> bool {
+        self.cursor.rest().is_empty()
+    }
+
     /// Fails if any input is left.
     pub fn finish(self) -> Result<(), DecodeError> {
         match self.cursor.rest().len() {

@@ -22,6 +22,7 @@ use tailwater_storage::Log;
 
 use super::{HighWatermark, Lifecycle, Partition, UncommittedBatch};
 use crate::FollowerFetch;
+use crate::early_acks::EarlyAcks;
 use crate::isr::Isr;
 use crate::producer_state::ProducerStates;
 use crate::role::{Role, RoleState};
@@ -79,6 +80,7 @@ struct MovedReplica {
     bucket_checked_epoch: i32,
     has_been_in_sync: bool,
     followers_move_until: Option<Instant>,
+    early_acks: EarlyAcks,
 }
 
 impl MovedPartition {
@@ -119,7 +121,6 @@ impl Partition {
 
     /// Returns whether nothing is in progress that ties the partition to this shard.
     pub fn can_move(&self) -> bool {
-        let is_bucket_copy = matches!(*self.role.borrow(), RoleState::BucketCopy { .. });
         let is_waiting_to_lead = self
             .replica()
             .is_some_and(|replica| replica.is_waiting_to_lead());
@@ -137,7 +138,11 @@ impl Partition {
             && is_intact
             && self.move_blockers.count.get() == 0
             && !has_proposal
-            && !(self.is_diskless() || is_bucket_copy || is_waiting_to_lead || cannot_commit)
+            && !(self.is_diskless() || self.is_bucket_copy() || is_waiting_to_lead || cannot_commit)
+    }
+
+    pub(crate) fn is_bucket_copy(&self) -> bool {
+        matches!(*self.role.borrow(), RoleState::BucketCopy { .. })
     }
 
     /// Returns whether this replica leads, and has records above its high watermark.
@@ -164,15 +169,21 @@ impl Partition {
                 bucket_checked_epoch: replica.bucket_checked_epoch,
                 has_been_in_sync: replica.has_been_in_sync,
                 followers_move_until: replica.followers_move_until,
+                early_acks: replica.early_acks,
             }
         });
         self.close(Lifecycle::Removed);
+
+        // The other shard's budget and checkpoints have nothing of the producers yet.
+        let mut producers = self.producers.take();
+        producers.forget_checkpoints();
+        self.account_producers();
 
         MovedPartition {
             topic: Arc::clone(&self.topic()),
             high_watermark: self.high_watermark(),
             uncommitted: self.uncommitted.take(),
-            producers: self.producers.take(),
+            producers,
             verifications_valid_from_ns: self.verifications_valid_from_ns.get(),
             transactional_end: self.transactional_end.get(),
             is_remote_conflicted: self.is_remote_conflicted.get(),
@@ -236,6 +247,7 @@ impl Partition {
         replica.bucket_checked_epoch = moved.bucket_checked_epoch;
         replica.has_been_in_sync = moved.has_been_in_sync;
         replica.followers_move_until = moved.followers_move_until;
+        replica.early_acks = moved.early_acks;
     }
 
     /// Completes a promotion or an election that had to wait while the log rejected changes. Call

@@ -12,42 +12,43 @@
 //! Transactions (KIP-98, KIP-890): a producer's first transactional batch opens one in the
 //! partition, and a marker ends it. See [`transactions`].
 //!
-//! Limits: a producer expires `producer.id.expiration.ms` after its last append, and producers are
-//! evicted at [`PRODUCERS_MAX`]; [`eviction`] decides which. An evicted producer is unknown again:
-//! its next batch is accepted, but a duplicate of an old one is not detected. The last
-//! [`REJECTED_MAX`] rejected first batches are tracked in memory only, because a restart closes all
-//! connections anyway.
+//! Limits: a producer expires `producer.id.expiration.ms` after its last append, and is then
+//! unknown again. A shard that exceeds its [budget](crate::ProducerBudget) evicts producers earlier;
+//! [`eviction`] decides which, and [`evicted`] rejects their retries. The last [`REJECTED_MAX`]
+//! rejected first batches are tracked in memory only, because a restart closes all connections
+//! anyway.
 //!
 //! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Otherwise
 //! `is_injected` is false, and `mutate` returns its second argument unchanged.
 
+mod evicted;
 mod eviction;
+mod page;
 mod replay;
+mod snapshot;
+mod table;
 mod transactions;
 mod undo;
 
-use crate::{PartitionError, ProducerError};
-use bytes::Bytes;
-use hashbrown::HashMap;
-use rustc_hash::FxBuildHasher;
-use std::collections::{BTreeMap, VecDeque};
-use tailwater_codec::StoredFormat;
-use tailwater_codec::disk::{Reader, Writer};
+use crate::ProducerError;
+use std::collections::VecDeque;
 use tailwater_record::BatchHeader;
 use tailwater_shards::mutant::{self, Mutant};
+use tailwater_storage::LastBatches;
 
+use evicted::EvictedProducers;
+use snapshot::Checkpointed;
+use table::ProducerTable;
 use transactions::{LastMarker, PartitionTransactions};
 use undo::UndoLog;
 
 pub use eviction::ProducerOwner;
+pub(crate) use eviction::{Survey, sweep_in_steps};
+pub(crate) use snapshot::SnapshotFormat;
+pub use table::ProducerUsage;
+pub(crate) use table::SweepStep;
 pub use transactions::{ActiveProducer, TxnVerification, VerificationGuard};
 
-/// The most producers that one partition tracks, besides those with an open transaction.
-pub(crate) const PRODUCERS_MAX: usize = 8192;
-/// At the producer limit, 1/`EVICTED_PART` of the producers are evicted at once.
-const EVICTED_PART: usize = 8;
-/// The minimum producer count at which expired producers are swept.
-const SWEEP_MIN: usize = 64;
 /// The number of batches tracked per producer.
 const BATCHES_MAX: usize = 5;
 /// The most rejected first batches that one partition tracks. Beyond that the oldest is dropped,
@@ -56,13 +57,11 @@ const REJECTED_MAX: usize = 64;
 /// The most producers with a transient error that one partition tracks. Beyond that the oldest is
 /// dropped.
 const INTERRUPTED_MAX: usize = 1024;
-/// The snapshot format version.
-const VERSION: u8 = 2;
-/// The minimum encoded size of a producer in a snapshot.
-const ENTRY_BYTES_MIN: usize = 8 + 2 + 8 + 8 + 8 + 4 + 1;
+/// The most producers whose invariants are checked. The simulator checks after every step.
+const CHECKED_MAX: usize = 32;
 
 /// The sequences and offsets of an appended batch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Appended {
     base_sequence: i32,
     last_sequence: i32,
@@ -76,7 +75,9 @@ struct Producer {
     epoch: i16,
     /// The time of the producer's last append, by the broker's clock.
     last_used_ms: i64,
-    /// The user that sent the producer's last batch to this replica. Not persisted.
+    /// The largest timestamp of the producer's batches, or -1.
+    max_timestamp: i64,
+    /// The user that sent the producer's last batch to this replica.
     owner: ProducerOwner,
     /// The last batches, oldest first; at most [`BATCHES_MAX`]. Empty if the last transaction
     /// marker bumped the epoch.
@@ -121,14 +122,14 @@ pub(crate) enum SequenceCheck {
 /// The producers of one partition.
 #[derive(Debug, Default)]
 pub(crate) struct ProducerStates {
-    producers: HashMap<i64, Producer, FxBuildHasher>,
+    producers: ProducerTable,
+    evicted: EvictedProducers,
     /// Rejected first batches, oldest first.
     rejected: VecDeque<RejectedFirstBatch>,
     /// The producers that got a transient error, oldest first.
     interrupted: VecDeque<InterruptedProducer>,
     transactions: PartitionTransactions,
-    /// The producer count at which expired producers are swept next.
-    sweep_at: usize,
+    checkpointed: Checkpointed,
     /// The earlier states with which a truncation is undone. Present only in a cluster.
     undo: Option<Box<UndoLog>>,
 }
@@ -142,16 +143,13 @@ impl ProducerStates {
         expiration_ms: i64,
     ) -> Result<SequenceCheck, ProducerError> {
         let id = header.producer_id;
-        if self
-            .producers
-            .get(&id)
-            .is_some_and(|producer| producer.is_expired(now_ms, expiration_ms))
-        {
-            self.forget(id);
-        }
-        let Some(producer) = self.producers.get(&id) else {
+        let Some(producer) = self.producers.get(id) else {
             return self.check_unknown(header);
         };
+        if producer.is_expired(now_ms, expiration_ms) {
+            self.forget(id);
+            return self.check_unknown(header);
+        }
 
         // A retry matches one of the producer's last batches exactly.
         let first = header.base_sequence;
@@ -189,6 +187,14 @@ impl ProducerStates {
         if follows(last_sequence, first) {
             return Ok(SequenceCheck::New);
         }
+
+        // The batch may precede an eviction, after which the producer has appended again.
+        let oldest = producer.batches.first();
+        if header.producer_epoch == producer.epoch
+            && oldest.is_some_and(|oldest| first < oldest.base_sequence)
+        {
+            self.check_evicted(header, false)?;
+        }
         Err(ProducerError::OutOfOrderSequence {
             producer_id: id,
             got: first,
@@ -197,9 +203,13 @@ impl ProducerStates {
     }
 
     /// Checks an unknown producer's batch, which may have any sequence unless it would overtake a
-    /// rejected first batch.
+    /// rejected first batch, or may repeat a batch of an evicted producer.
     fn check_unknown(&self, header: &BatchHeader) -> Result<SequenceCheck, ProducerError> {
         let rejected = self.rejected.iter().find(|rejected| rejected.is_of(header));
+        let may_be_new = header.base_sequence == 0
+            || rejected.is_some_and(|rejected| rejected.base_sequence == 0);
+        self.check_evicted(header, may_be_new)?;
+
         match rejected {
             Some(rejected) if header.base_sequence > rejected.base_sequence => {
                 Err(ProducerError::OutOfOrderSequence {
@@ -210,6 +220,20 @@ impl ProducerStates {
             }
             _ => Ok(SequenceCheck::New),
         }
+    }
+
+    /// Rejects a batch that may be the retry of an evicted producer. A transactional batch is not:
+    /// its producer stays while the transaction is open, and the coordinator rejects it afterwards.
+    fn check_evicted(&self, header: &BatchHeader, may_be_new: bool) -> Result<(), ProducerError> {
+        if self.evicted.may_have(header, may_be_new)
+            && !header.attributes.is_transactional()
+            && !mutant::is_injected(Mutant::EvictedProducerAppendsAgain)
+        {
+            return Err(ProducerError::Evicted {
+                producer_id: header.producer_id,
+            });
+        }
+        Ok(())
     }
 
     /// Records a batch that was rejected with a transient error and will be retried.
@@ -231,7 +255,7 @@ impl ProducerStates {
 
         // An unknown producer has no sequence to continue, so remember the batch that it must start
         // with.
-        let is_known = self.producers.contains_key(&id);
+        let is_known = self.producers.get(id).is_some();
         let is_recorded = self.rejected.iter().any(|rejected| rejected.is_of(header));
         if is_known || is_recorded {
             return;
@@ -266,9 +290,7 @@ impl ProducerStates {
         owner: ProducerOwner,
         base_offset: i64,
         now_ms: i64,
-        expiration_ms: i64,
     ) {
-        self.make_room(header.producer_id, now_ms, expiration_ms);
         if !self.rejected.is_empty() {
             self.rejected
                 .retain(|rejected| rejected.id != header.producer_id);
@@ -280,35 +302,62 @@ impl ProducerStates {
             base_offset,
             last_offset: base_offset + i64::from(header.last_offset_delta),
         };
-        let producer = self.remember(header.producer_id, header.producer_epoch, appended, now_ms);
+        let producer = self.remember(
+            header.producer_id,
+            header.producer_epoch,
+            appended,
+            header.max_timestamp,
+            now_ms,
+        );
         producer.owner = owner;
         if header.attributes.is_transactional() {
             self.open(header.producer_id, base_offset);
         }
     }
 
-    /// Returns the last offset of each producer's last batch, or of its last transaction marker if
-    /// it has no batch. Compaction retains the batches at these offsets.
-    pub(crate) fn last_batches(&self) -> BTreeMap<i64, i64> {
-        let last = |producer: &Producer| match producer.batches.last() {
-            Some(batch) => batch.last_offset,
-            None => producer.last_marker.offset,
-        };
-        let producers = self.producers.iter();
-        producers
-            .map(|(id, producer)| (*id, last(producer)))
-            .collect()
+    /// Returns a lookup of the last offset of each producer's last batch as of now, or of its last
+    /// transaction marker if it has no batch. Compaction retains the batches at these offsets.
+    pub(crate) fn last_batches(&mut self) -> LastBatches {
+        self.producers.write_back();
+        let pages = self.producers.pages().to_vec();
+        Box::new(move |id| {
+            let producer = page::find(&pages, id)?.producer();
+            let last = producer.batches.last();
+            Some(last.map_or(producer.last_marker.offset, |batch| batch.last_offset))
+        })
     }
 
-    /// Returns the number of tracked producers.
-    #[cfg(test)]
-    fn len(&self) -> usize {
-        self.producers.len()
+    pub(crate) fn usage(&self) -> ProducerUsage {
+        let mut usage = self.producers.usage();
+        usage.bytes += self.evicted.heap_bytes();
+        usage
+    }
+
+    /// Returns whether the [usage](Self::usage) is unchanged since [`Self::mark_accounted`].
+    #[inline]
+    pub(crate) fn is_accounted(&self) -> bool {
+        self.producers.is_accounted
+    }
+
+    pub(crate) fn mark_accounted(&mut self) {
+        self.producers.is_accounted = true;
+    }
+
+    /// Puts all producers in their compact form.
+    pub(crate) fn pack(&mut self) {
+        self.producers.pack();
     }
 
     /// Adds a batch to its producer's last batches, and drops the oldest at the limit. Returns the
     /// producer.
-    fn remember(&mut self, id: i64, epoch: i16, appended: Appended, now_ms: i64) -> &mut Producer {
+    fn remember(
+        &mut self,
+        id: i64,
+        epoch: i16,
+        appended: Appended,
+        max_timestamp: i64,
+        now_ms: i64,
+    ) -> &mut Producer {
         self.save_for_undo(id, appended.last_offset);
         let producer = self.get_or_insert(id, epoch, now_ms);
 
@@ -327,128 +376,30 @@ impl ProducerStates {
         }
         producer.batches.push(appended);
         producer.last_used_ms = now_ms;
+        producer.max_timestamp = producer.max_timestamp.max(max_timestamp);
         producer
     }
 
     /// Returns the producer's state, creating it if necessary.
+    #[inline]
     fn get_or_insert(&mut self, id: i64, epoch: i16, now_ms: i64) -> &mut Producer {
-        self.producers.entry(id).or_insert_with(|| Producer {
-            epoch,
-            last_used_ms: now_ms,
-            owner: ProducerOwner::UNKNOWN,
-            batches: Vec::new(),
-            open_from: None,
-            last_marker: LastMarker::default(),
-        })
+        self.producers
+            .get_or_insert_with(id, || Producer::new(epoch, now_ms))
     }
 
+    /// Puts back an earlier state of a producer that has no open transaction now.
+    fn restore(&mut self, id: i64, producer: Producer) {
+        if let Some(first) = producer.open_from {
+            self.transactions.open.insert(first, id);
+        }
+        self.producers.insert(id, producer);
+    }
+
+    #[cold]
     fn forget(&mut self, id: i64) {
-        if let Some(producer) = self.producers.remove(&id) {
+        if let Some(producer) = self.producers.remove(id) {
             self.transactions.forget(&producer);
         }
-    }
-
-    /// Removes expired producers and enforces the limit before producer `id` is added. Does nothing
-    /// if `id` is already tracked, or until the producer count reaches `sweep_at`.
-    fn make_room(&mut self, id: i64, now_ms: i64, expiration_ms: i64) {
-        let is_sweep_due = self.producers.len() >= self.sweep_at.max(SWEEP_MIN);
-        if !is_sweep_due || self.producers.contains_key(&id) {
-            return;
-        }
-
-        let is_expired =
-            |_: &i64, producer: &mut Producer| producer.is_expired(now_ms, expiration_ms);
-        for (_, producer) in self.producers.extract_if(is_expired) {
-            self.transactions.forget(&producer);
-        }
-
-        // Open transactions do not count towards the limit. They cannot be evicted, so one user's
-        // transactions would otherwise leave no room for anyone else.
-        let limit = PRODUCERS_MAX + self.transactions.open.len();
-        if self.producers.len() >= PRODUCERS_MAX {
-            let kept = PRODUCERS_MAX - PRODUCERS_MAX / EVICTED_PART;
-            for id in eviction::by_priority(&self.producers, now_ms)
-                .into_iter()
-                .skip(kept)
-            {
-                self.forget(id);
-            }
-        }
-
-        // Sweep again when the count has doubled, which keeps the cost per append constant.
-        self.sweep_at = (self.producers.len() * 2).clamp(SWEEP_MIN, limit);
-    }
-
-    /// Encodes the state for a checkpoint. The encoding is deterministic.
-    pub(crate) fn snapshot(&self) -> Bytes {
-        if self.producers.is_empty() {
-            return Bytes::new();
-        }
-
-        let mut ids: Vec<i64> = self.producers.keys().copied().collect();
-        ids.sort_unstable();
-        let mut out = Writer::default();
-        out.u8(VERSION);
-        out.count(ids.len());
-        for id in ids {
-            let producer = &self.producers[&id];
-            out.i64(id);
-            out.i16(producer.epoch);
-            out.i64(producer.last_used_ms);
-            out.i64(producer.open_from.unwrap_or(-1));
-            out.i64(producer.last_marker.offset);
-            out.i32(producer.last_marker.coordinator_epoch);
-            out.u8(u8::try_from(producer.batches.len()).expect("at most five"));
-            for batch in &producer.batches {
-                out.i32(batch.base_sequence);
-                out.i32(batch.last_sequence);
-                out.i64(batch.base_offset);
-                out.i64(batch.last_offset);
-            }
-        }
-        out.into_vec().into()
-    }
-
-    /// Decodes the output of [`Self::snapshot`].
-    fn decode(bytes: &[u8]) -> Result<Self, PartitionError> {
-        let mut from = Reader::new(bytes);
-        let version = from.u8()?;
-        StoredFormat::new("the producer snapshot", VERSION.into())
-            .check(version.into())
-            .map_err(|error| PartitionError::CorruptProducerState(error.to_string()))?;
-        if version != VERSION {
-            return Err(PartitionError::CorruptProducerState(format!(
-                "unknown producer snapshot version {version}"
-            )));
-        }
-
-        let mut states = Self::default();
-        for _ in 0..from.count(ENTRY_BYTES_MIN)? {
-            let id = from.i64()?;
-            let epoch = from.i16()?;
-            let last_used_ms = from.i64()?;
-            let open_from = Some(from.i64()?).filter(|first| *first >= 0);
-            let mut last_marker = LastMarker::default();
-            last_marker.offset = from.i64()?;
-            last_marker.coordinator_epoch = from.i32()?;
-            states.get_or_insert(id, epoch, last_used_ms).last_marker = last_marker;
-
-            for _ in 0..from.u8()? {
-                let appended = Appended {
-                    base_sequence: from.i32()?,
-                    last_sequence: from.i32()?,
-                    base_offset: from.i64()?,
-                    last_offset: from.i64()?,
-                };
-                states.remember(id, epoch, appended, last_used_ms);
-            }
-            if let Some(first) = open_from {
-                states.open(id, first);
-            }
-        }
-
-        from.finish()?;
-        Ok(states)
     }
 
     /// Panics if an invariant is violated.
@@ -458,13 +409,9 @@ impl ProducerStates {
             "too many rejected first batches are tracked"
         );
 
-        let open = self.transactions.open.len();
-        assert!(
-            self.producers.len() <= self.sweep_at.max(PRODUCERS_MAX + open),
-            "the number of producers is bounded"
-        );
+        self.producers.check_invariants();
 
-        for (id, producer) in &self.producers {
+        for (id, producer) in self.producers.iter().take(CHECKED_MAX) {
             assert!(
                 !producer.batches.is_empty() || producer.last_marker.offset >= 0,
                 "producer {id} has a batch or a transaction marker"
@@ -473,7 +420,7 @@ impl ProducerStates {
                 .open_from
                 .map(|first| self.transactions.open.get(&first));
             assert!(
-                open.is_none_or(|owner| owner == Some(id)),
+                open.is_none_or(|owner| owner == Some(&id)),
                 "producer {id}: open transaction is indexed by its first offset"
             );
             assert!(
@@ -508,6 +455,18 @@ impl RejectedFirstBatch {
 }
 
 impl Producer {
+    fn new(epoch: i16, now_ms: i64) -> Self {
+        Self {
+            epoch,
+            last_used_ms: now_ms,
+            max_timestamp: -1,
+            owner: ProducerOwner::UNKNOWN,
+            batches: Vec::new(),
+            open_from: None,
+            last_marker: LastMarker::default(),
+        }
+    }
+
     /// Returns whether the producer has been idle for `expiration_ms`. An open transaction keeps it
     /// from expiring.
     fn is_expired(&self, now_ms: i64, expiration_ms: i64) -> bool {
@@ -537,5 +496,7 @@ fn follows(last: i32, next: i32) -> bool {
     i64::from(next) == i64::from(last) + 1 || (next == 0 && last == i32::MAX)
 }
 
+#[cfg(test)]
+mod memory_tests;
 #[cfg(test)]
 mod tests;

@@ -11,7 +11,6 @@ use tailwater_storage::{AbortedTransaction, BatchSummary};
 
 use super::{Appended, BATCHES_MAX, LastMarker, Producer, ProducerStates};
 use crate::PartitionError;
-use crate::follower::NO_PRODUCER_EXPIRATION_MS;
 
 impl ProducerStates {
     /// Rebuilds the state from a snapshot and the batches after it. Also returns the transactions
@@ -45,16 +44,9 @@ impl ProducerStates {
         Ok((states, aborted))
     }
 
-    /// Records a batch that was copied from another log, enforcing the producer limit. Returns the
-    /// transaction that it aborts, if any.
-    pub(crate) fn copy(
-        &mut self,
-        batch: &BatchSummary,
-        now_ms: i64,
-        expiration_ms: i64,
-    ) -> Option<AbortedTransaction> {
-        self.make_room(batch.producer_id, now_ms, expiration_ms);
-
+    /// Records a batch that was copied from another log. Returns the transaction that it aborts, if
+    /// any.
+    pub(crate) fn copy(&mut self, batch: &BatchSummary, now_ms: i64) -> Option<AbortedTransaction> {
         // If this replica rejected the producer's first batch while it led, stop waiting for the
         // retry. The producer now has a sequence to continue.
         self.rejected
@@ -74,7 +66,13 @@ impl ProducerStates {
             base_offset: batch.base_offset,
             last_offset: batch.last_offset,
         };
-        self.remember(batch.producer_id, batch.producer_epoch, appended, now_ms);
+        self.remember(
+            batch.producer_id,
+            batch.producer_epoch,
+            appended,
+            batch.max_timestamp,
+            now_ms,
+        );
         if batch.is_transactional {
             self.open(batch.producer_id, batch.base_offset);
         }
@@ -110,9 +108,12 @@ impl ProducerStates {
     ///    state. The replay must include the start of every transaction that is open at `end`.
     /// 2. It truncates the log.
     /// 3. It calls this function on the replayed state.
-    pub(crate) fn merge_from_before_truncation(&mut self, before: Self, end: i64, now_ms: i64) {
-        for (id, mut producer) in before.producers {
-            if let Some(replayed) = self.producers.get_mut(&id) {
+    pub(crate) fn merge_from_before_truncation(&mut self, before: Self, end: i64) {
+        self.evicted = before.evicted;
+        for (id, producer) in before.producers.iter() {
+            let mut producer = producer.into_owned();
+            if let Some(replayed) = self.producers.get_mut(id) {
+                replayed.max_timestamp = replayed.max_timestamp.max(producer.max_timestamp);
                 let is_sequence_known = replayed.prepend_earlier_batches(&producer, end);
                 if !is_sequence_known {
                     self.forget(id);
@@ -131,11 +132,7 @@ impl ProducerStates {
             let is_marker_truncated = producer.last_offset() >= end;
             let has_batches_left = !producer.batches.is_empty();
             if is_untouched || (has_batches_left && !is_marker_truncated) {
-                self.make_room(id, now_ms, NO_PRODUCER_EXPIRATION_MS);
-                if let Some(first) = producer.open_from {
-                    self.transactions.open.insert(first, id);
-                }
-                self.producers.insert(id, producer);
+                self.restore(id, producer);
             }
         }
     }
@@ -149,7 +146,10 @@ impl ProducerStates {
     /// Like [`Self::abort_markers`], for the transactions that start below `offset`.
     pub(crate) fn abort_markers_below(&self, offset: i64) -> Vec<TxnMarker> {
         let abort = |(_, id): (&i64, &i64)| {
-            let producer = &self.producers[id];
+            let producer = self
+                .producers
+                .get(*id)
+                .expect("an open transaction keeps it");
             let record = EndTxnMarker {
                 commits: false,
                 coordinator_epoch: producer.last_marker.coordinator_epoch.max(0),
@@ -166,11 +166,13 @@ impl ProducerStates {
     /// `abort_marker_count` markers were written from `end` on, to end the other cluster's
     /// transactions. Those markers are forgotten too.
     pub(crate) fn forget_mirrored(&mut self, end: i64, abort_marker_count: i32) {
+        self.evicted
+            .forget_from_id(PRODUCER_IDS_PER_GENERATION, end);
         self.producers.retain(|id, producer| {
             // Tailwater allocates IDs from `PRODUCER_IDS_PER_GENERATION` up. A lower ID, such as
             // one from Apache Kafka, cannot collide with a local producer's, so keep it. Also keep
             // a producer whose copied transaction is still open, because it has yet to be aborted.
-            if *id < PRODUCER_IDS_PER_GENERATION
+            if id < PRODUCER_IDS_PER_GENERATION
                 || producer.open_from.is_some_and(|first| first < end)
             {
                 return true;

@@ -1,12 +1,12 @@
 use super::*;
-use std::ops::Range;
+use std::collections::BTreeMap;
 use tailwater_record::{BatchBuilder, NewRecord, TxnMarker};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_storage::BatchSummary;
 
-const DAY_MS: i64 = 86_400_000;
+pub(super) const DAY_MS: i64 = 86_400_000;
 
-fn header(id: i64, epoch: i16, base_sequence: i32, records: i32) -> BatchHeader {
+pub(super) fn header(id: i64, epoch: i16, base_sequence: i32, records: i32) -> BatchHeader {
     let mut builder = BatchBuilder::new();
     for _ in 0..records {
         builder.push(NewRecord::default());
@@ -18,7 +18,7 @@ fn header(id: i64, epoch: i16, base_sequence: i32, records: i32) -> BatchHeader 
     header
 }
 
-fn commit_marker(producer_id: i64, producer_epoch: i16, decision_end: i64) -> TxnMarker {
+pub(super) fn commit_marker(producer_id: i64, producer_epoch: i16, decision_end: i64) -> TxnMarker {
     TxnMarker {
         producer_id,
         producer_epoch,
@@ -29,20 +29,27 @@ fn commit_marker(producer_id: i64, producer_epoch: i16, decision_end: i64) -> Tx
     }
 }
 
+pub(super) fn producers_of(states: &ProducerStates) -> BTreeMap<i64, Producer> {
+    let producers = states.producers.iter();
+    producers
+        .map(|(id, producer)| (id, producer.into_owned()))
+        .collect()
+}
+
 /// A partition's producer state with its log end offset.
 #[derive(Default)]
-struct Log {
-    states: ProducerStates,
-    end: i64,
-    now_ms: i64,
+pub(super) struct Log {
+    pub(super) states: ProducerStates,
+    pub(super) end: i64,
+    pub(super) now_ms: i64,
 }
 
 impl Log {
-    fn check(&mut self, header: &BatchHeader) -> Result<SequenceCheck, ProducerError> {
+    pub(super) fn check(&mut self, header: &BatchHeader) -> Result<SequenceCheck, ProducerError> {
         self.states.check(header, self.now_ms, DAY_MS)
     }
 
-    fn produce(
+    pub(super) fn produce(
         &mut self,
         id: i64,
         epoch: i16,
@@ -52,36 +59,12 @@ impl Log {
         let header = header(id, epoch, base_sequence, records);
         let sequence = self.check(&header)?;
         if sequence == SequenceCheck::New {
-            self.states.append(
-                &header,
-                ProducerOwner::UNKNOWN,
-                self.end,
-                self.now_ms,
-                DAY_MS,
-            );
+            self.states
+                .append(&header, ProducerOwner::UNKNOWN, self.end, self.now_ms);
             self.end += i64::from(records);
         }
         self.states.check_invariants(self.end);
         Ok(sequence)
-    }
-
-    /// Appends the first batch of each producer in `ids` as `user`, one in each millisecond.
-    fn start_producers(&mut self, user: &str, ids: Range<i64>) {
-        let owner = ProducerOwner::of(user);
-        for id in ids {
-            self.now_ms += 1;
-            self.states
-                .append(&header(id, 0, 0, 1), owner, self.end, self.now_ms, DAY_MS);
-            self.end += 1;
-        }
-    }
-
-    /// Returns whether a retry of the first batch of every producer in `ids` is recognized.
-    fn detects_retries(&mut self, mut ids: Range<i64>) -> bool {
-        ids.all(|id| {
-            let checked = self.check(&header(id, 0, 0, 1));
-            matches!(checked, Ok(SequenceCheck::Duplicate { .. }))
-        })
     }
 }
 
@@ -221,73 +204,6 @@ fn idle_producer_expires() {
 }
 
 #[test]
-fn evicts_longest_idle_producers_at_limit() {
-    let mut log = Log::default();
-    let bound = i64::try_from(PRODUCERS_MAX).unwrap();
-    for id in 0..bound {
-        log.now_ms = id;
-        log.states.append(
-            &header(id, 0, 0, 1),
-            ProducerOwner::UNKNOWN,
-            log.end,
-            log.now_ms,
-            DAY_MS,
-        );
-        log.end += 1;
-    }
-    // Producer 0 appends again, so producer 1 is now the longest idle.
-    log.produce(0, 0, 1, 1).unwrap();
-    assert_eq!(log.states.len(), PRODUCERS_MAX);
-    log.produce(bound, 0, 0, 1).unwrap();
-    assert_eq!(
-        log.states.len(),
-        PRODUCERS_MAX - PRODUCERS_MAX / EVICTED_PART + 1
-    );
-    assert!(log.states.producers.contains_key(&0));
-    assert!(!log.states.producers.contains_key(&1));
-    log.states.check_invariants(log.end);
-}
-
-#[test]
-fn floods_of_producer_ids_evict_only_the_largest_holders() {
-    let mut log = Log::default();
-    log.start_producers("alice", 0..1_000);
-    log.start_producers("eve", 10_000..20_000);
-    log.start_producers("mallory", 20_000..30_000);
-    log.start_producers("newcomer", 1_000..1_100);
-    log.start_producers("eve", 30_000..40_000);
-
-    assert!(log.detects_retries(0..1_100));
-    assert!(log.states.len() <= PRODUCERS_MAX);
-}
-
-#[test]
-fn idle_producers_are_evicted_before_those_of_the_largest_holder() {
-    let mut log = Log::default();
-    for id in 0..8_000 {
-        log.start_producers(&format!("device-{id}"), id..id + 1);
-    }
-    log.now_ms += eviction::IDLE_MS;
-    log.start_producers("alice", 10_000..15_000);
-    assert!(log.detects_retries(10_000..15_000));
-}
-
-#[test]
-fn open_transactions_do_not_displace_other_producers() {
-    let mut log = Log::default();
-    log.start_producers("alice", 0..10);
-    for id in 10_000..20_000 {
-        log.start_producers("eve", id..id + 1);
-        log.states.open(id, log.end - 1);
-    }
-    log.start_producers("eve", 20_000..30_000);
-
-    assert!(log.detects_retries(0..10));
-    assert!(log.states.len() <= PRODUCERS_MAX + 10_000);
-    log.states.check_invariants(log.end);
-}
-
-#[test]
 fn producer_snapshot_round_trips() {
     let mut log = Log::default();
     for sequence in 0..7 {
@@ -295,10 +211,11 @@ fn producer_snapshot_round_trips() {
         log.produce(1, 0, sequence, 1).unwrap();
         log.produce(2, 9, sequence, 1).unwrap();
     }
-    let snapshot = log.states.snapshot();
-    let (states, _) = ProducerStates::recover(Some(&snapshot), &[], i64::MAX, 5, false).unwrap();
-    assert_eq!(states.producers, log.states.producers);
-    assert_eq!(states.snapshot(), snapshot);
+    let snapshot = log.states.snapshot(SnapshotFormat::Listed);
+    let (mut states, _) =
+        ProducerStates::recover(Some(&snapshot), &[], i64::MAX, 5, false).unwrap();
+    assert_eq!(states.active(), log.states.active());
+    assert_eq!(states.snapshot(SnapshotFormat::Listed), snapshot);
     for end in 1..snapshot.len() {
         ProducerStates::recover(Some(&snapshot[..end]), &[], i64::MAX, 5, false).unwrap_err();
     }
@@ -308,7 +225,7 @@ fn producer_snapshot_round_trips() {
 fn batches_after_the_snapshot_are_replayed() {
     let mut log = Log::default();
     log.produce(1, 0, 0, 2).unwrap();
-    let snapshot = log.states.snapshot();
+    let snapshot = log.states.snapshot(SnapshotFormat::Listed);
     let after = BatchSummary {
         base_offset: 2,
         last_offset: 4,
@@ -344,7 +261,7 @@ fn batch_lost_from_log_is_not_a_duplicate() {
         log.produce(1, 0, sequence, 1).unwrap();
     }
     log.produce(2, 0, 0, 1).unwrap();
-    let snapshot = log.states.snapshot();
+    let snapshot = log.states.snapshot(SnapshotFormat::Listed);
     (log.states, _) = ProducerStates::recover(Some(&snapshot), &[], 2, 0, false).unwrap();
     log.end = 2;
     log.states.check_invariants(2);
@@ -365,7 +282,7 @@ fn replayed_truncation_keeps_producers_whose_remaining_batches_precede_the_repla
     // The replay starts at the truncation offset, and so finds no producer.
     log.end = 2;
     let before = std::mem::take(&mut log.states);
-    log.states.merge_from_before_truncation(before, log.end, 0);
+    log.states.merge_from_before_truncation(before, log.end);
     log.states.check_invariants(log.end);
     for (id, offset) in [(1, 0), (2, 1)] {
         let duplicate = SequenceCheck::Duplicate {
@@ -393,7 +310,7 @@ fn replayed_truncation_keeps_the_sequence_of_a_producer_of_which_it_saw_only_a_m
         let before = std::mem::take(&mut log.states);
         log.states.end(&marker, 3, 0);
         log.end = 4;
-        log.states.merge_from_before_truncation(before, log.end, 0);
+        log.states.merge_from_before_truncation(before, log.end);
         let is_duplicate = matches!(
             log.check(&header(1, 0, 0, 3)),
             Ok(SequenceCheck::Duplicate { .. })
@@ -415,7 +332,7 @@ fn ended_by(marker: &TxnMarker) -> ProducerStates {
     let mut states = ProducerStates::default();
     let mut first = header(1, 0, 0, 1);
     first.attributes = first.attributes.with_transactional(true);
-    states.append(&first, ProducerOwner::UNKNOWN, 0, 0, DAY_MS);
+    states.append(&first, ProducerOwner::UNKNOWN, 0, 0);
     states.end(marker, 1, 0);
     states.invalidate_guards(marker, || 5);
     states
@@ -465,7 +382,7 @@ fn delayed_marker_does_not_end_next_transaction() {
     let mut states = ended_by(&marker(3, 7));
     let mut next = header(1, 0, 1, 1);
     next.attributes = next.attributes.with_transactional(true);
-    states.append(&next, ProducerOwner::UNKNOWN, 2, 0, DAY_MS);
+    states.append(&next, ProducerOwner::UNKNOWN, 2, 0);
     let check = |marker| states.check_marker(&marker, true);
     assert_eq!(check(marker(3, 6)), Ok(Some(1)));
     assert_eq!(check(marker(3, 7)), Ok(Some(1)));
@@ -503,16 +420,6 @@ fn rejects_late_batch_after_producer_expired() {
 }
 
 #[test]
-fn markers_of_unknown_producers_respect_producer_limit() {
-    let mut log = Log::default();
-    for producer_id in 0..i64::try_from(PRODUCERS_MAX).unwrap() + 100 {
-        log.states
-            .end(&commit_marker(producer_id, 0, 0), producer_id, producer_id);
-    }
-    assert!(log.states.producers.len() <= PRODUCERS_MAX);
-}
-
-#[test]
 fn producer_snapshot_format_is_stable() {
     let mut log = Log {
         now_ms: 1000,
@@ -524,11 +431,14 @@ fn producer_snapshot_format_is_stable() {
         07000000000000000100e803000000000000ffffffffffffffffffffffffffffffffffffffff02\
         000000000100000000000000000000000100000000000000\
         020000000400000002000000000000000400000000000000";
-    assert_eq!(format!("{:x}", log.states.snapshot()), expected);
+    assert_eq!(
+        format!("{:x}", log.states.snapshot(SnapshotFormat::Listed)),
+        expected
+    );
 }
 
 #[test]
 fn snapshot_of_a_newer_format_is_rejected() {
-    let newer = ProducerStates::decode(&[VERSION + 1]);
+    let newer = ProducerStates::decode(&[snapshot::PAGED_VERSION + 1]);
     assert!(newer.is_err_and(|error| error.to_string().contains("use a newer version")));
 }

@@ -19,6 +19,7 @@
 //! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Read each
 //! `is_injected(..)` as false.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use tailwater_record::{BatchHeader, TxnMarker};
@@ -27,7 +28,6 @@ use tailwater_storage::AbortedTransaction;
 
 use super::{Producer, ProducerStates};
 use crate::ProducerError;
-use crate::follower::NO_PRODUCER_EXPIRATION_MS;
 
 /// The transaction version from which every commit or abort bumps the producer epoch (KIP-890).
 const EPOCH_BUMP_VERSION: i8 = 2;
@@ -66,11 +66,11 @@ pub(super) struct LastMarker {
     pub(super) offset: i64,
     pub(super) coordinator_epoch: i32,
     /// The last [`TxnMarker::decision_end`] that this replica appended as the leader, or 0. Not
-    /// persisted, because a marker is valid in one leader epoch only.
-    decision_end: i64,
+    /// recovered, because a marker is valid in one leader epoch only.
+    pub(super) decision_end: i64,
     /// When this replica last appended a marker that did not bump the producer epoch, on the
-    /// monotonic clock. Not persisted, because no batch is in flight across a restart.
-    same_epoch_ns: Option<u64>,
+    /// monotonic clock. Not recovered, because no batch is in flight across a restart.
+    pub(super) same_epoch_ns: Option<u64>,
 }
 
 impl Default for LastMarker {
@@ -85,6 +85,12 @@ impl Default for LastMarker {
 }
 
 impl LastMarker {
+    /// Resets the fields that mean nothing to another process.
+    pub(super) fn forget_volatile(&mut self) {
+        self.decision_end = 0;
+        self.same_epoch_ns = None;
+    }
+
     /// Rejects a guard if a marker in the same producer epoch was appended after the guard was
     /// taken, or if the last marker came from a later coordinator.
     fn check_guard(&self, guard: VerificationGuard) -> Result<(), ProducerError> {
@@ -149,7 +155,7 @@ pub struct ActiveProducer {
 impl ProducerStates {
     /// Records a transactional batch at `offset`, opening a transaction if the producer has none.
     pub(super) fn open(&mut self, producer_id: i64, offset: i64) {
-        if let Some(producer) = self.producers.get_mut(&producer_id)
+        if let Some(producer) = self.producers.get_mut(producer_id)
             && producer.open_from.is_none()
         {
             producer.open_from = Some(offset);
@@ -164,7 +170,7 @@ impl ProducerStates {
         header: &BatchHeader,
         verification: TxnVerification,
     ) -> Result<(), ProducerError> {
-        let Some(producer) = self.producers.get(&header.producer_id) else {
+        let Some(producer) = self.producers.get(header.producer_id) else {
             if self.transactions.forgotten_ms >= Some(verification.requested_ms) {
                 // The producer is unknown, but it may have been evicted after its transaction ended
                 // in this partition. Make the client retry, so that the batch is verified again.
@@ -193,7 +199,7 @@ impl ProducerStates {
         epoch: i16,
         guard: VerificationGuard,
     ) -> Result<(), ProducerError> {
-        match self.producers.get(&producer_id) {
+        match self.producers.get(producer_id) {
             None => Ok(()),
             Some(known) if epoch < known.epoch => Err(ProducerError::InvalidEpoch {
                 producer_id,
@@ -206,7 +212,7 @@ impl ProducerStates {
 
     /// Returns whether the producer has an open transaction in the given epoch.
     pub(crate) fn has_open_transaction(&self, producer_id: i64, epoch: i16) -> bool {
-        let producer = self.producers.get(&producer_id);
+        let producer = self.producers.get(producer_id);
         producer.is_some_and(|known| known.epoch == epoch && known.open_from.is_some())
     }
 
@@ -218,7 +224,7 @@ impl ProducerStates {
         marker: &TxnMarker,
         is_in_cluster: bool,
     ) -> Result<Option<i64>, ProducerError> {
-        let Some(producer) = self.producers.get(&marker.producer_id) else {
+        let Some(producer) = self.producers.get(marker.producer_id) else {
             return Ok(None);
         };
 
@@ -270,7 +276,7 @@ impl ProducerStates {
     /// usually waits for this marker.
     pub(crate) fn invalidate_guards(&mut self, marker: &TxnMarker, now_ns: impl FnOnce() -> u64) {
         if !bumps_epoch(marker)
-            && let Some(producer) = self.producers.get_mut(&marker.producer_id)
+            && let Some(producer) = self.producers.get_mut(marker.producer_id)
         {
             producer.last_marker.same_epoch_ns = Some(now_ns());
         }
@@ -283,7 +289,6 @@ impl ProducerStates {
         offset: i64,
         now_ms: i64,
     ) -> Option<AbortedTransaction> {
-        self.make_room(marker.producer_id, now_ms, NO_PRODUCER_EXPIRATION_MS);
         self.save_for_undo(marker.producer_id, offset);
         let producer = self.get_or_insert(marker.producer_id, marker.producer_epoch, now_ms);
         if producer.epoch != marker.producer_epoch {
@@ -353,8 +358,8 @@ impl ProducerStates {
 
     /// Returns the tracked producers, sorted by ID.
     pub(crate) fn active(&self) -> Vec<ActiveProducer> {
-        let reported = |(id, producer): (&i64, &Producer)| ActiveProducer {
-            producer_id: *id,
+        let reported = |(id, producer): (i64, Cow<'_, Producer>)| ActiveProducer {
+            producer_id: id,
             epoch: producer.epoch,
             last_sequence: producer.last_sequence(),
             last_used_ms: producer.last_used_ms,

@@ -10,6 +10,7 @@
 //! The `mutant::` calls are deliberate bugs that only the simulator's self-test enables. Otherwise
 //! `is_injected` is false, and `mutate` returns its second argument unchanged.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 
 use tailwater_shards::mutant::{self, Mutant};
@@ -68,7 +69,8 @@ pub(crate) struct Rollback {
 impl ProducerStates {
     /// Starts keeping undo information for the batches from now on.
     pub(crate) fn enable_undo(&mut self) {
-        let last = self.producers.values().map(Producer::last_offset).max();
+        let producers = self.producers.iter();
+        let last = producers.map(|(_, producer)| producer.last_offset()).max();
         self.undo = Some(Box::new(UndoLog {
             entries: VecDeque::new(),
             complete_from: last.map_or(0, |last| last + 1),
@@ -82,7 +84,7 @@ impl ProducerStates {
             undo.push(UndoEntry {
                 offset,
                 producer_id,
-                before: self.producers.get(&producer_id).cloned(),
+                before: self.producers.get(producer_id).map(Cow::into_owned),
             });
         }
     }
@@ -106,15 +108,13 @@ impl ProducerStates {
         // Restore the newest entry first, so that each producer ends with its oldest saved state.
         for entry in entries.into_iter().rev() {
             let id = entry.producer_id;
-            if let Some(first) = self.producers.remove(&id).and_then(|after| after.open_from) {
+            if let Some(first) = self.producers.get(id).and_then(|after| after.open_from) {
                 self.transactions.open.remove(&first);
             }
             let before = mutant::mutate(Mutant::ProducerStateNotTruncated, entry.before, |_| None);
-            if let Some(before) = before {
-                if let Some(first) = before.open_from {
-                    self.transactions.open.insert(first, id);
-                }
-                self.producers.insert(id, before);
+            match before {
+                Some(before) => self.restore(id, before),
+                None => drop(self.producers.remove(id)),
             }
         }
 
@@ -132,6 +132,8 @@ mod tests {
     use tailwater_storage::BatchSummary;
 
     use super::*;
+    use crate::producer_state::SnapshotFormat;
+    use crate::producer_state::tests::producers_of;
 
     /// Returns batches of two offsets each from three producers, with transactions, markers and
     /// epoch bumps.
@@ -173,7 +175,7 @@ mod tests {
                 states.roll_back(states.rollback_to(offset).unwrap());
                 let replayed = replica(&[], &batches[..offset as usize / 2]);
                 states.check_invariants(offset);
-                assert_eq!(states.snapshot(), replayed.snapshot(), "offset {offset}");
+                assert_eq!(producers_of(&states), producers_of(&replayed), "{offset}");
                 assert_eq!(states.transactions.open, replayed.transactions.open);
             }
             let mut replayed = replica(&[], &batches[..offset as usize / 4]);
@@ -192,7 +194,10 @@ mod tests {
         states.advance_stable_end(8);
         assert_eq!(lowest(&states), Some(8));
         assert_eq!(
-            lowest(&replica(&states.snapshot(), &batches[10..20])),
+            lowest(&replica(
+                &states.snapshot(SnapshotFormat::Paged),
+                &batches[10..20]
+            )),
             Some(20)
         );
         assert_eq!(lowest(&replica(&[], &batches)), Some(10));

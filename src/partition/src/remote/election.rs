@@ -36,7 +36,6 @@ use tailwater_tiered::{Bucket, Manifest, ManifestKind, SegmentReader};
 
 use super::reconcile::common_end;
 use super::{ReplicaVersion, TieringError};
-use crate::follower::NO_PRODUCER_EXPIRATION_MS;
 use crate::role::Replica;
 use crate::{Partition, PartitionError, Truncation};
 
@@ -418,11 +417,7 @@ impl Partition {
                 for batch in batches(&bytes) {
                     let batch =
                         batch.map_err(|error| PartitionError::Storage(error.to_string()))?;
-                    self.copy_batch(
-                        bytes.slice(batch.range),
-                        &batch.header,
-                        NO_PRODUCER_EXPIRATION_MS,
-                    )?;
+                    self.copy_batch(bytes.slice(batch.range), &batch.header)?;
                 }
                 self.sync().await?;
             }

@@ -19,6 +19,10 @@ use crate::follower::NO_PRODUCER_EXPIRATION_MS;
 use crate::follower::effective_expiration_ms;
 use crate::producer_state::ProducerStates;
 
+/// The most memory that the producers of a remote segment take. Every segment repeats them, and no
+/// shard's budget covers them while they are computed.
+const REMOTE_PRODUCERS_BYTES_MAX: usize = 2 << 20;
+
 impl Partition {
     /// Loads the producer state at the end of the manifest, and rebuilds it if its object is
     /// missing or corrupt. With `is_replica`, the state keeps undo information for truncations. The
@@ -83,7 +87,7 @@ impl Partition {
             };
             replay(&mut producers, &read, NO_PRODUCER_EXPIRATION_MS).await;
         }
-        Ok(producers.snapshot())
+        Ok(producers.snapshot(self.producer_snapshot_format()))
     }
 }
 
@@ -94,11 +98,14 @@ pub(super) async fn replay(producers: &mut ProducerStates, read: &Read, expirati
     let mut work = YieldBudget::default();
     for head in BatchHeaders::new(read) {
         if let Some(batch) = BatchSummary::of(&head.header, &head.bytes) {
-            producers.copy(&batch, now_ms, expiration_ms);
+            producers.copy(&batch, now_ms);
         }
         work.spend(1).await;
     }
 
     // Remote records are committed, so the transactions that have ended need no more tracking.
     producers.forget_committed(read.next);
+    producers
+        .shrink(REMOTE_PRODUCERS_BYTES_MAX, now_ms, expiration_ms)
+        .await;
 }

@@ -59,7 +59,6 @@ use tailwater_tiered::{
 };
 
 use super::{ReplicaVersion, TieringError, summary_of};
-use crate::follower::NO_PRODUCER_EXPIRATION_MS;
 use crate::{MarkStore, Partition, PartitionError, Truncation};
 
 /// The most partitions that write their manifests at the same time.
@@ -424,11 +423,7 @@ impl Partition {
                 result?;
             }
 
-            self.copy_batch(
-                bytes.slice(batch.range),
-                &batch.header,
-                NO_PRODUCER_EXPIRATION_MS,
-            )?;
+            self.copy_batch(bytes.slice(batch.range), &batch.header)?;
             if contains_start {
                 self.log().advance_log_start(log_start)?;
             }

@@ -110,7 +110,8 @@ impl Partition {
             return Err(PartitionError::Storage(detail).into());
         }
 
-        let producers = producers.map_or_else(Bytes::new, |producers| producers.snapshot());
+        let format = self.producer_snapshot_format();
+        let producers = producers.map_or_else(Bytes::new, |mut state| state.snapshot(format));
         Ok(upload.finish(upto, newest_ms, aborted, producers).await?)
     }
 

@@ -28,6 +28,8 @@ const MIB: u64 = 1 << 20;
 
 /// The most that a shard adds to the allocator's default limit on freed buffers.
 const FREED_BUFFERS_BYTES_MAX: u64 = 64 * MIB;
+/// The largest budget for a shard's producer states, which every full checkpoint writes.
+const PRODUCERS_BYTES_MAX: u64 = 256 * MIB;
 
 /// The memory budgets of each shard, in bytes. `Display` shows the totals over all shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,6 +41,8 @@ pub struct MemoryPlan {
     /// The part of `caches_bytes` that the group and transaction coordinators may borrow for their
     /// state.
     pub(crate) coordinators_bytes: u64,
+    /// The part of `caches_bytes` that the partitions may borrow for their producer states.
+    pub(crate) producers_bytes: u64,
     /// Memory for freed buffers that the allocator keeps for reuse, in addition to its default
     /// limit.
     pub(crate) freed_buffers_bytes: u64,
@@ -97,6 +101,7 @@ impl MemoryPlan {
             working_bytes: shard_bytes / 32,
             response_build_bytes: shard_bytes / 16,
             coordinators_bytes: (shard_bytes / 8).max(MIB),
+            producers_bytes: (shard_bytes / 8).clamp(MIB, PRODUCERS_BYTES_MAX),
             requests_bytes: (shard_bytes / 4).max(4 * MIB),
             replies_bytes: (shard_bytes / 4).max(4 * MIB),
             links_bytes: shard_bytes / 16,
@@ -153,6 +158,7 @@ impl MemoryPlan {
         Self {
             caches_bytes: part_of(self.caches_bytes, 3 * MIB),
             coordinators_bytes: part_of(self.coordinators_bytes, share_sessions_bytes),
+            producers_bytes: part_of(self.producers_bytes, MIB).min(PRODUCERS_BYTES_MAX),
             remote_bytes: part_of(self.remote_bytes, 4 * MIB),
             cluster: ClusterMemory {
                 fetchers_bytes: part_of(self.cluster.fetchers_bytes, 4 * MIB),

@@ -77,6 +77,8 @@ pub struct BrokerTotals {
     pub partition_count: usize,
     /// The number of open client connections.
     pub connections: usize,
+    /// The number of pairs of a producer and a local replica for which state is kept.
+    pub producer_states: usize,
     /// The bytes in use, by memory pool.
     pub memory: BTreeMap<&'static str, u64>,
     /// The errors in responses to clients.
@@ -116,6 +118,7 @@ impl BrokerTotals {
     /// Adds the measurements of one shard that do not belong to a topic.
     fn add_shard(&mut self, report: &ShardReport) {
         self.connections += report.connections;
+        self.producer_states += report.producer_states;
         self.journal_pending_bytes += report.topics.journal_pending_bytes;
         self.recovering_partitions += report.topics.recovering_partitions;
         self.share_gaps += report.topics.share_gaps;

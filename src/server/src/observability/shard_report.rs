@@ -37,8 +37,9 @@ pub(crate) struct ShardReport {
     pub(super) errors: ErrorCounts,
     pub(super) clients: Vec<Arc<crate::ClientReport>>,
     pub(super) connections: usize,
+    pub(super) producer_states: usize,
     /// The name of each memory pool, and its bytes in use.
-    pub(super) memory: [(&'static str, u64); 4],
+    pub(super) memory: [(&'static str, u64); 5],
     /// Measured by shard 0 only.
     pub(super) disk: Option<DiskSpace>,
     /// Known to shard 0 only.
@@ -82,9 +83,11 @@ impl ShardReport {
                 .map(|server| server.errors.counts())
                 .unwrap_or_default(),
             connections: server.map_or(0, |server| server.registry.len()),
+            producer_states: broker.producer_usage().producers,
             memory: [
                 ("caches", storage.cached_bytes() as u64),
                 ("coordinators", broker.coordinator_bytes()),
+                ("producers", broker.producer_usage().bytes as u64),
                 ("requests", requests),
                 (
                     "responses",

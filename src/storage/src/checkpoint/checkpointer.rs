@@ -23,9 +23,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tailwater_shards::fatal;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Semaphore;
+use tailwater_shards::{YieldBudget, fatal};
 
 use super::format::{CheckpointRecord, Seal};
 use super::writer::CheckpointWriter;
@@ -33,11 +33,15 @@ use crate::background::pause;
 use crate::bypass::Drained;
 use crate::error::StorageError;
 use crate::ids::{Generation, Timeline, TopicPartition};
-use crate::log::{Log, LogCheckpoint};
+use crate::log::{CheckpointScope, LogCheckpoint};
 use crate::storage::StorageShard;
 
 /// Delay before retrying a checkpoint that failed for lack of space.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// The most passes in which a checkpoint prepares its logs' producer states.
+const PREPARATION_PASSES_MAX: usize = 4;
+/// The number of producers below which a pass is so short that it leaves few new changes.
+const SHORT_PASS_PRODUCERS: usize = 1024;
 
 /// Per-shard state that goes into the next checkpoint.
 pub(crate) struct Checkpointer {
@@ -214,16 +218,15 @@ async fn write_checkpoint(
         dropped,
         metadata_upto,
     } = collect_contents(shared, full).await?;
-    let is_durable = if frees_wal {
+    let durable = if frees_wal {
         // This wait may use the WAL's reserved space, so a full WAL does not block it.
-        shared.wal.drain().await?;
-        true
+        shared.wal.drain().await.map(|()| true)
     } else {
-        shared.wal.durable_unless_starved().await?
+        shared.wal.durable_unless_starved().await
     };
-    if !is_durable {
+    if !matches!(durable, Ok(true)) {
         restore_changed(shared, &changed, dropped);
-        return Ok(false);
+        return durable;
     }
 
     // Add the WAL positions, and write the record.
@@ -278,14 +281,12 @@ struct Contents {
 /// Takes the changes since the last checkpoint, and waits until all appends that they describe have
 /// reached the WAL.
 async fn collect_contents(shared: &StorageShard, full: bool) -> Result<Contents, StorageError> {
+    prepare_producer_states(shared).await;
     loop {
         shared.checkpoints.begun.update(|begun| begun + 1);
         let changed = std::mem::take(&mut *shared.checkpoints.changed.borrow_mut());
         let dropped = std::mem::take(&mut *shared.checkpoints.dropped.borrow_mut());
-        let mut checkpoint_record = CheckpointRecord {
-            partitions: take_log_entries(shared, &changed, &dropped, full),
-            ..CheckpointRecord::default()
-        };
+        let mut checkpoint_record = take_log_entries(shared, &changed, &dropped, full);
         let metadata_upto = add_metadata_snapshot(shared, &mut checkpoint_record, full);
 
         let drained = if mutant::is_injected(Mutant::CheckpointOvertakesBypass) {
@@ -308,34 +309,68 @@ async fn collect_contents(shared: &StorageShard, full: bool) -> Result<Contents,
     }
 }
 
-/// Returns the entries of the dropped, released and changed logs or, with `full`, of all logs and
-/// tombstones. Clears the changed logs' flags, so that their next change lists them again.
+/// Lets the changed logs encode their changed producers, yielding in between. The collection of the
+/// entries then encodes only the producers that have appended during the last pass.
+async fn prepare_producer_states(shared: &StorageShard) {
+    let mut work = YieldBudget::default();
+    for _ in 0..PREPARATION_PASSES_MAX {
+        let changed = shared.checkpoints.changed.borrow().clone();
+        let mut pass_count = 0;
+        for tp in changed {
+            let log = shared.logs.borrow().get(&tp).cloned();
+            let encoded_count = log.map_or(0, |log| log.prepare_checkpoint());
+            pass_count += encoded_count;
+            work.spend(encoded_count).await;
+        }
+        if pass_count < SHORT_PASS_PRODUCERS {
+            return;
+        }
+    }
+}
+
+/// Returns a record with the entries of the dropped, released and changed logs or, with `full`, of
+/// all logs and tombstones. Clears the changed logs' flags, so that their next change lists them
+/// again.
 fn take_log_entries(
     shared: &StorageShard,
     changed: &[TopicPartition],
     dropped: &[(TopicPartition, Timeline)],
     full: bool,
-) -> Vec<LogCheckpoint> {
+) -> CheckpointRecord {
     let logs = shared.logs.borrow();
     let changed = changed.iter().filter_map(|tp| logs.get(tp));
     for log in changed.clone() {
         log.clear_changed();
     }
 
-    let mut entries: Vec<_> = dropped
-        .iter()
-        .map(|(tp, timeline)| LogCheckpoint::dropped(*tp, *timeline))
-        .collect();
+    let scope = CheckpointScope {
+        number: shared.checkpoints.begun.get(),
+        durable_number: shared.checkpoints.completed.get(),
+        is_full: full,
+    };
+    let mut record = CheckpointRecord::default();
+    for (tp, timeline) in dropped {
+        record
+            .partitions
+            .push(LogCheckpoint::dropped(*tp, *timeline));
+    }
     if full {
-        entries.extend(logs.values().map(Log::checkpoint_entry));
+        for log in logs.values() {
+            log.add_to_checkpoint(&mut record, scope);
+        }
         for (tp, tombstone) in shared.checkpoints.tombstones.borrow().iter() {
-            entries.push(LogCheckpoint::dropped(*tp, tombstone.timeline));
+            let entry = LogCheckpoint::dropped(*tp, tombstone.timeline);
+            record.partitions.push(entry);
         }
     } else {
-        entries.extend(changed.map(Log::checkpoint_entry));
+        for log in changed {
+            log.add_to_checkpoint(&mut record, scope);
+        }
     }
-    entries.extend(shared.checkpoints.released.borrow().values().cloned());
-    entries
+
+    let released = shared.checkpoints.released.borrow();
+    record.partitions.extend(released.values().cloned());
+    record
 }
 
 /// Adds the `dropped` logs to the tombstones that full checkpoints list, and removes the tombstones

@@ -2,18 +2,26 @@
 //! [`CheckpointRecord`] as its body, padded with zeros to whole blocks. The header and the body
 //! have separate checksums.
 //!
+//! From feature level 2, the body can end with the producer states of some of its entries:
+//!
+//! ```text
+//!   count | for each state: index of the entry, continuation flag, length | the states' bytes
+//! ```
+//!
 //! A *checkpoint* stores the state of a shard's logs, so that recovery does not need the older part
 //! of the write-ahead log (WAL). An *LSN* is a byte position in a shard's WAL.
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use tailwater_codec::disk::{Reader, Writer};
 use tailwater_codec::{DecodeError, MalformedReason};
-use tailwater_record::crc32c;
-use tailwater_shards::DmaBuf;
+use tailwater_record::{crc32c, crc32c_append};
+use tailwater_shards::YieldBudget;
 
 use crate::config::{BLOCK, blocks};
 use crate::ids::{Generation, WalId};
-use crate::log::LogCheckpoint;
+use crate::log::{LogCheckpoint, ProducerPieces};
 
 const CHECKPOINT_MAGIC: u32 = 0x5457_6370;
 pub(crate) const CHECKPOINT_HEADER_BYTES: usize = 48;
@@ -23,6 +31,10 @@ const CHECKPOINT_RESERVED_BYTES: usize = 12;
 const SEAL_BYTES_MIN: usize = 22;
 /// Lower bound on the encoded size of a [`LogCheckpoint`]: its topic ID and partition index.
 const LOG_ENTRY_BYTES_MIN: usize = 20;
+/// The encoded size of a producer state's index, flag and length.
+const PIECES_HEADER_BYTES: usize = 9;
+/// The bytes that are checksummed in one unit of a [`YieldBudget`].
+const CHECKSUM_UNIT_BYTES: usize = 4096;
 
 /// The final end LSN of one shard's WAL from a previous generation (broker run). Recovery never
 /// replays data beyond this LSN.
@@ -81,6 +93,8 @@ pub(crate) struct CheckpointRecord {
     /// snapshot.
     pub(crate) metadata: Option<(u64, Bytes)>,
     pub(crate) partitions: Vec<LogCheckpoint>,
+    /// Producer states, by index in `partitions`. Each replaces the empty snapshot of its entry.
+    pub(crate) producer_pieces: BTreeMap<usize, ProducerPieces>,
 }
 
 /// Header of a checkpoint record.
@@ -150,6 +164,7 @@ fn read_lsn(r: &mut Reader<'_>) -> Result<u64, DecodeError> {
 }
 
 impl CheckpointRecord {
+    /// Encodes the body, up to the bytes of the producer states.
     fn body(&self) -> Writer {
         let mut w = Writer::default();
         w.u64(self.replay_lsn);
@@ -174,25 +189,51 @@ impl CheckpointRecord {
         for record in &self.partitions {
             record.encode(&mut w);
         }
+
+        if !self.producer_pieces.is_empty() {
+            w.count(self.producer_pieces.len());
+        }
+        for (index, state) in &self.producer_pieces {
+            w.count(*index);
+            w.u8(state.is_continuation.into());
+            w.count(state.pieces.iter().map(Bytes::len).sum());
+        }
         w
     }
 
-    /// Encodes the record after `skip` zero bytes, padded to whole blocks. The first record of a
-    /// file uses `skip` to leave space for the file header.
-    pub(crate) fn encode(&self, counter: u64, seq: u64, skip: usize) -> DmaBuf {
-        let body = self.body();
-        let mut buf = DmaBuf::zeroed(skip + blocks(CHECKPOINT_HEADER_BYTES + body.len()));
+    /// Encodes the record without its padding, as slices to be written in order. The producer
+    /// states are not copied.
+    pub(crate) async fn encode(&self, counter: u64, seq: u64) -> Vec<Bytes> {
+        // The first slice is for the header, which has the checksum of the others.
+        let mut slices = vec![Bytes::new(), self.body().into_vec().into()];
+        let mut work = YieldBudget::default();
+        for state in self.producer_pieces.values() {
+            for piece in &state.pieces {
+                slices.push(piece.clone());
+                work.spend(1).await;
+            }
+        }
+
+        let mut body_len = 0;
+        let mut body_crc = crc32c(&[]);
+        for slice in &slices {
+            for chunk in slice.chunks(CHECKSUM_UNIT_BYTES) {
+                body_len += chunk.len();
+                body_crc = crc32c_append(body_crc, chunk);
+                work.spend(1).await;
+            }
+        }
+
         let header = CheckpointHeader {
             counter,
             seq,
-            body_len: u32::try_from(body.len()).expect("a checkpoint is far below 4 GiB"),
-            body_crc: crc32c(body.as_slice()),
+            body_len: u32::try_from(body_len).expect("a checkpoint is far below 4 GiB"),
+            body_crc,
         };
-
-        header.encode_into(&mut buf[skip..skip + CHECKPOINT_HEADER_BYTES]);
-        let begin = skip + CHECKPOINT_HEADER_BYTES;
-        buf[begin..begin + body.len()].copy_from_slice(body.as_slice());
-        buf
+        let mut encoded = vec![0; CHECKPOINT_HEADER_BYTES];
+        header.encode_into(&mut encoded);
+        slices[0] = encoded.into();
+        slices
     }
 
     /// Decodes the record whose header is at the start of `bytes`.
@@ -225,6 +266,30 @@ impl CheckpointRecord {
         for _ in 0..r.count(LOG_ENTRY_BYTES_MIN)? {
             checkpoint_record.partitions.push(LogCheckpoint::decode(r)?);
         }
+
+        if !r.is_at_end() {
+            checkpoint_record.read_producer_pieces(r)?;
+        }
         Ok(checkpoint_record)
+    }
+
+    fn read_producer_pieces(&mut self, r: &mut Reader<'_>) -> Result<(), DecodeError> {
+        let count = r.count(PIECES_HEADER_BYTES)?;
+        let mut headers = Reader::new(r.take(count * PIECES_HEADER_BYTES)?);
+        for _ in 0..count {
+            let index = headers.u32()? as usize;
+            if index >= self.partitions.len() {
+                return Err(r.error(MalformedReason::Invalid("index of a producer state")));
+            }
+
+            let is_continuation = headers.u8()? != 0;
+            let bytes = r.take(headers.u32()? as usize)?;
+            let state = ProducerPieces {
+                pieces: vec![Bytes::copy_from_slice(bytes)],
+                is_continuation,
+            };
+            self.producer_pieces.insert(index, state);
+        }
+        Ok(())
     }
 }

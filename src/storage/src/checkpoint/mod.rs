@@ -11,6 +11,9 @@
 //! lists every partition; later records are incremental and list only changed partitions. When a
 //! file grows to twice the size of its full checkpoint, the other file is rewritten. The old file
 //! stays authoritative until the first record of the new one is durable.
+//!
+//! A changed partition's entry need not repeat its producer state. It can instead *continue* the
+//! state of its previous entry in the same file, and the reader joins the two.
 
 pub(crate) mod checkpointer;
 pub(crate) mod format;

@@ -252,6 +252,11 @@ async fn read_slot(
             position: at as u64,
         });
     }
+    if !join_producer_pieces(&mut checkpoint_records) {
+        let what = "a checkpoint continues a producer state that its file lacks";
+        return Err(StorageError::corrupt(path, BLOCK_BYTES as u64, what));
+    }
+
     let tail = bytes.get(at..).unwrap_or_default();
     let has_invalid_tail = tail.iter().any(|byte| *byte != 0);
     Ok(Slot::Valid(CheckpointFile {
@@ -262,6 +267,46 @@ async fn read_slot(
         generation,
         shard,
     }))
+}
+
+/// Gives the last entries of each log their whole producer state, from the pieces in `records`.
+/// Returns `false` if a continuation has no earlier state.
+fn join_producer_pieces(records: &mut [CheckpointRecord]) -> bool {
+    if records
+        .iter()
+        .all(|record| record.producer_pieces.is_empty())
+    {
+        return true;
+    }
+
+    let mut last_records = BTreeMap::new();
+    for (number, record) in records.iter().enumerate() {
+        last_records.extend(record.partitions.iter().map(|entry| (entry.tp, number)));
+    }
+
+    let mut states: BTreeMap<TopicPartition, Vec<Bytes>> = BTreeMap::new();
+    for (number, record) in records.iter_mut().enumerate() {
+        let mut producer_pieces = std::mem::take(&mut record.producer_pieces);
+        for (index, entry) in record.partitions.iter_mut().enumerate() {
+            let Some(stored) = producer_pieces.remove(&index) else {
+                continue;
+            };
+            let state = states.entry(entry.tp).or_default();
+            if !stored.is_continuation {
+                state.clear();
+            } else if state.is_empty() {
+                return false;
+            }
+            state.extend(stored.pieces);
+
+            if last_records.get(&entry.tp) == Some(&number)
+                && let Some((_, snapshot)) = &mut entry.producers.snapshot
+            {
+                *snapshot = state.concat().into();
+            }
+        }
+    }
+    true
 }
 
 /// A record that was decoded from a checkpoint file.

@@ -17,18 +17,22 @@
 
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use tailwater_codec::disk::Writer;
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{BLOCK_BYTES, File, IoClass, SharedBuf, dir};
+use tailwater_shards::{BLOCK_BYTES, DmaBuf, File, IoClass, dir};
 use uuid::Uuid;
 
 use super::format::CheckpointRecord;
+use crate::config::blocks;
 use crate::error::StorageError;
 use crate::file_header::{FileHeader, FileKind};
 use crate::ids::Generation;
 
 /// Size below which a checkpoint file is never rewritten, even if most of it is superseded.
 const REWRITE_BYTES_MIN: u64 = 256 << 10;
+/// The most bytes of a checkpoint that are copied and written at a time.
+const WRITE_BYTES_MAX: usize = 1 << 20;
 
 pub(crate) fn directory(data_dir: &Path) -> PathBuf {
     data_dir.join("checkpoint")
@@ -127,8 +131,8 @@ impl CheckpointWriter {
             .dir
             .join(file_name(self.generation, self.shard, slot(counter)));
 
-        // Encode the file header and the record into one buffer.
-        let mut buf = checkpoint_record.encode(counter, 0, BLOCK_BYTES);
+        // Encode the file header, and the record after it.
+        let mut header = vec![0; BLOCK_BYTES];
         let mut body = Writer::default();
         body.u16(self.shard);
         body.u64(counter);
@@ -138,8 +142,9 @@ impl CheckpointWriter {
             generation: self.generation,
             body: body.into_vec(),
         }
-        .encode_into(&mut buf);
-        let buf = buf.freeze();
+        .encode_into(&mut header);
+        let mut slices = checkpoint_record.encode(counter, 0).await;
+        slices.insert(0, header.into());
 
         let file = open_or_create(&path).await?;
         // Lock the file. Even after a kill, the kernel holds the lock until in-flight writes
@@ -153,7 +158,7 @@ impl CheckpointWriter {
 
         // Truncate first: stale data after the new record would look like a corrupt record.
         let written = match file.truncate(0).await {
-            Ok(()) => write(&file, 0, &buf).await,
+            Ok(()) => write(&file, 0, &slices).await,
             Err(error) => Err(error),
         };
         if let Err(error) = written {
@@ -171,7 +176,7 @@ impl CheckpointWriter {
         }
         self.counter = counter;
         self.seq = 0;
-        self.end = buf.len() as u64;
+        self.end = padded_len(&slices) as u64;
         self.full_bytes = self.end;
         Ok(())
     }
@@ -181,29 +186,56 @@ impl CheckpointWriter {
         &mut self,
         checkpoint_record: &CheckpointRecord,
     ) -> Result<(), StorageError> {
-        let buf = checkpoint_record
-            .encode(self.counter, self.seq + 1, 0)
-            .freeze();
+        let slices = checkpoint_record.encode(self.counter, self.seq + 1).await;
         let file = self
             .file
             .clone()
             .expect("a full checkpoint opened the file");
-        write(&file, self.end, &buf)
+        write(&file, self.end, &slices)
             .await
             .map_err(StorageError::io("cannot write a checkpoint in", &self.dir))?;
 
         self.seq += 1;
-        self.end += buf.len() as u64;
+        self.end += padded_len(&slices) as u64;
         Ok(())
     }
 }
 
-/// Writes an encoded checkpoint and fsyncs it.
-async fn write(file: &File, at: u64, buf: &SharedBuf) -> std::io::Result<()> {
-    if mutant::is_injected(Mutant::CheckpointNotSynced) {
-        return file.write(IoClass::Maintenance, at, buf).await;
+fn padded_len(slices: &[Bytes]) -> usize {
+    blocks(slices.iter().map(Bytes::len).sum())
+}
+
+/// Writes an encoded checkpoint, padded to whole blocks, and fsyncs it.
+async fn write(file: &File, mut at: u64, slices: &[Bytes]) -> std::io::Result<()> {
+    let mut left_bytes = padded_len(slices);
+    let mut slices = slices.iter();
+    let mut rest: &[u8] = &[];
+    while left_bytes > 0 {
+        // Fill the next buffer. A slice can continue in the buffer after it.
+        let mut buf = DmaBuf::zeroed(left_bytes.min(WRITE_BYTES_MAX));
+        let mut filled = 0;
+        while filled < buf.len() {
+            if rest.is_empty() {
+                let Some(slice) = slices.next() else { break };
+                rest = slice;
+            }
+            let (copied, later) = rest.split_at(rest.len().min(buf.len() - filled));
+            buf[filled..filled + copied.len()].copy_from_slice(copied);
+            filled += copied.len();
+            rest = later;
+        }
+        let buf = buf.freeze();
+        left_bytes -= buf.len();
+
+        // The fsync of the last write covers the earlier ones.
+        if left_bytes > 0 || mutant::is_injected(Mutant::CheckpointNotSynced) {
+            file.write(IoClass::Maintenance, at, &buf).await?;
+        } else {
+            file.write_durable(IoClass::Maintenance, at, &buf).await?;
+        }
+        at += buf.len() as u64;
     }
-    file.write_durable(IoClass::Maintenance, at, buf).await
+    Ok(())
 }
 
 async fn open_or_create(path: &Path) -> Result<File, StorageError> {

@@ -59,7 +59,7 @@ pub(super) struct Filter {
     pub(super) keeps_expired: bool,
     /// Last offset of each known producer's last batch. With `None`, every batch that has a
     /// producer ID is treated as a last batch.
-    pub(super) last_batches: Option<BTreeMap<i64, i64>>,
+    pub(super) last_batches: Option<crate::log::LastBatches>,
     /// First and last offsets of the aborted transactions, by producer ID.
     aborted: BTreeMap<i64, Vec<(i64, i64)>>,
     /// Producers whose latest transaction still has retained records.
@@ -320,7 +320,7 @@ impl Filter {
             return false;
         }
         match &self.last_batches {
-            Some(last) => last.get(&header.producer_id) == Some(&header.last_offset()),
+            Some(last) => last(header.producer_id) == Some(header.last_offset()),
             None => true,
         }
     }

@@ -20,15 +20,15 @@
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
-use std::collections::BTreeMap;
-
+use bytes::Bytes;
 use tailwater_shards::mutant::{self, Mutant};
 
 use super::cleaner::DirtyStats;
 use super::{
-    CleanSource, FlushRange, Log, LogCheckpoint, ObsoleteSegment, SegmentMetadata, WalExtent,
-    retention,
+    CheckpointScope, CleanSource, FlushRange, LastBatches, Log, LogCheckpoint, ObsoleteSegment,
+    RecoveredProducers, SegmentMetadata, WalExtent, retention,
 };
+use crate::checkpoint::format::CheckpointRecord;
 use crate::config::{BLOCK, Compaction};
 use crate::error::StorageError;
 use crate::segment::{Segment, SegmentName};
@@ -383,7 +383,7 @@ impl Log {
     /// Returns the last offset of each known producer's last batch, by producer ID. Compaction
     /// retains these batches, or with `None` the batches of all producers. See
     /// [`LogObserver::last_batches`](super::LogObserver::last_batches).
-    pub(crate) fn last_batches(&self) -> Option<BTreeMap<i64, i64>> {
+    pub(crate) fn last_batches(&self) -> Option<LastBatches> {
         self.inner.observer.get()?.last_batches()
     }
 
@@ -510,9 +510,38 @@ impl Log {
         self.inner.changed.set(false);
     }
 
+    /// See [`LogObserver::prepare_checkpoint`](super::LogObserver::prepare_checkpoint).
+    pub(crate) fn prepare_checkpoint(&self) -> usize {
+        let observer = self.inner.observer.get();
+        observer.map_or(0, |observer| observer.prepare_checkpoint())
+    }
+
+    /// Adds the log's [entry](Self::checkpoint_entry) to a checkpoint, with its producer state in
+    /// pieces if the observer has them.
+    pub(crate) fn add_to_checkpoint(&self, record: &mut CheckpointRecord, scope: CheckpointScope) {
+        let observer = self.inner.observer.get();
+        let Some(pieces) = observer.and_then(|observer| observer.producer_pieces(scope)) else {
+            return record.partitions.push(self.checkpoint_entry());
+        };
+
+        let entry = self.checkpoint_entry_with(RecoveredProducers {
+            snapshot: Some((self.inner.offsets.end(), Bytes::new())),
+            batches: Vec::new(),
+        });
+        record
+            .producer_pieces
+            .insert(record.partitions.len(), pieces);
+        record.partitions.push(entry);
+    }
+
     /// Returns the log's current checkpoint entry. All appended data must be durable before the
     /// entry is written, because the entry holds the producer state as of the log end offset.
     pub(crate) fn checkpoint_entry(&self) -> LogCheckpoint {
+        let inner = &self.inner;
+        self.checkpoint_entry_with(inner.observer.producer_state(inner.offsets.end()))
+    }
+
+    fn checkpoint_entry_with(&self, producers: RecoveredProducers) -> LogCheckpoint {
         let inner = &self.inner;
         if let Some(high_watermark) = self.high_watermark() {
             inner.offsets.record_high_watermark(high_watermark);
@@ -551,7 +580,7 @@ impl Log {
             high_watermark: offsets.high_watermark(),
             segments: segments.iter().map(SegmentMetadata::of).collect(),
             epochs: inner.epochs.to_vec(),
-            producers: inner.observer.producer_state(offsets.end()),
+            producers,
             aborted: inner.txn_index.snapshot(),
             corruption: inner.health.check_online().err(),
             cleaned_upto: inner.cleaner.cleaned_upto(),

@@ -7,12 +7,36 @@
 //! found.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
 
 use super::RecoveredProducers;
+
+/// The checkpoint that asks for a log's producer state.
+#[derive(Clone, Copy, Debug)]
+pub struct CheckpointScope {
+    /// A number that rises with each of the shard's checkpoints, whether or not it succeeds.
+    pub number: u64,
+    /// The number of the last checkpoint that became durable. After a checkpoint has failed, the
+    /// next one asks all of its logs again.
+    pub durable_number: u64,
+    /// Whether the checkpoint starts a file, and so cannot continue an earlier state.
+    pub is_full: bool,
+}
+
+/// A serialized producer state, in pieces that a checkpoint shares instead of copying them at once.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ProducerPieces {
+    /// The bytes, in order.
+    pub pieces: Vec<Bytes>,
+    /// Whether the bytes extend the log's state in the last durable checkpoint. Recovery then
+    /// returns that state followed by these bytes.
+    pub is_continuation: bool,
+}
+
+/// A function that returns the last offset of a producer's last batch, given the producer's ID.
+pub type LastBatches = Box<dyn Fn(i64) -> Option<i64>>;
 
 /// Receives a log's offset changes and supplies its producer state. No method may block.
 pub trait LogObserver {
@@ -24,10 +48,21 @@ pub trait LogObserver {
     /// Returns the serialized producer state as of the log end offset, for a checkpoint.
     fn producer_snapshot(&self) -> Bytes;
 
-    /// Returns the last offset of each known producer's last batch, by producer ID. Compaction
-    /// retains these batches, emptied if necessary. With `None`, it retains the batches of all
-    /// producers.
-    fn last_batches(&self) -> Option<BTreeMap<i64, i64>>;
+    /// Returns the producer state for a checkpoint in pieces, or `None` to have
+    /// [`Self::producer_snapshot`] stored. Release 0.1.0 cannot read pieces.
+    fn producer_pieces(&self, _scope: CheckpointScope) -> Option<ProducerPieces> {
+        None
+    }
+
+    /// Does the work of [`Self::producer_pieces`] in advance, because a checkpoint collects all its
+    /// logs without yielding. Returns the number of producers that it has encoded.
+    fn prepare_checkpoint(&self) -> usize {
+        0
+    }
+
+    /// Returns the last batches of the producers that are known now. Compaction retains these
+    /// batches, emptied if necessary. With `None`, it retains the batches of all producers.
+    fn last_batches(&self) -> Option<LastBatches>;
 
     /// Returns the offset below which no transaction is open. Compaction stops at this offset.
     fn stable_end(&self) -> i64;

@@ -165,6 +165,9 @@ pub(crate) struct TailCache {
     bytes_max: usize,
     /// The part of `bytes_max` that is temporarily used outside the cache.
     lent: usize,
+    /// The two loans that make up `lent`, before it is capped.
+    lent_to_coordinators: usize,
+    lent_to_producers: usize,
     /// The memory of the batches in the stripe that is being filled.
     stripe_bytes: usize,
     /// The last LSN of each full stripe after the horizon, oldest first.
@@ -184,6 +187,8 @@ impl TailCache {
             open_chunk: None,
             bytes_max,
             lent: 0,
+            lent_to_coordinators: 0,
+            lent_to_producers: 0,
             stripe_bytes: 0,
             stripe_ends: VecDeque::new(),
             horizon: None,
@@ -334,7 +339,14 @@ impl TailCache {
 
     /// Sets how much of the cache's budget is lent out, capped at half.
     pub(crate) fn lend(&mut self, bytes: usize) {
-        self.lent = bytes.min(self.bytes_max / 2);
+        self.lent_to_coordinators = bytes.min(self.bytes_max / 2);
+        self.lend_to_producers(self.lent_to_producers);
+    }
+
+    /// Sets the loan to producer state. Both loans together are capped at three quarters.
+    pub(crate) fn lend_to_producers(&mut self, bytes: usize) {
+        self.lent_to_producers = bytes;
+        self.lent = (self.lent_to_coordinators + bytes).min(self.bytes_max / 4 * 3);
     }
 
     pub(crate) fn bytes(&self) -> usize {

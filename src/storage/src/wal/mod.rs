@@ -642,6 +642,11 @@ impl Wal {
         self.tail_cache.borrow_mut().lend(bytes);
     }
 
+    /// Like [`Self::lend_tail_cache`], for the separate loan to producer state.
+    pub(crate) fn lend_tail_cache_to_producers(&self, bytes: usize) {
+        self.tail_cache.borrow_mut().lend_to_producers(bytes);
+    }
+
     /// Takes the LSN up to which the tail cache will soon evict, if it has advanced since the last
     /// call. Returns `None` if the WAL files up to there are freed, so that no record is unflushed.
     pub(crate) fn take_eviction_horizon(&self) -> Option<u64> {

@@ -1,7 +1,6 @@
 //! Checks that compare the recovered state with the model.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -161,7 +160,7 @@ impl LogObserver for LastSequence {
         Bytes::copy_from_slice(&last.to_le_bytes())
     }
 
-    fn last_batches(&self) -> Option<BTreeMap<i64, i64>> {
+    fn last_batches(&self) -> Option<tailwater_storage::LastBatches> {
         None
     }
 

@@ -122,7 +122,7 @@ impl LogObserver for Replica {
         Bytes::new()
     }
 
-    fn last_batches(&self) -> Option<BTreeMap<i64, i64>> {
+    fn last_batches(&self) -> Option<tailwater_storage::LastBatches> {
         None
     }
 

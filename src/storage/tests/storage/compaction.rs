@@ -218,12 +218,13 @@ impl LogObserver for LastBatches {
         Bytes::new()
     }
 
-    fn last_batches(&self) -> Option<BTreeMap<i64, i64>> {
+    fn last_batches(&self) -> Option<tailwater_storage::LastBatches> {
         let model = self.0.borrow();
         let batches = model.partitions.get(&self.1).map(|p| &p.batches);
         let batches = batches.into_iter().flatten();
         let last = batches.map(|(_, batch)| (batch.producer, batch.last));
-        Some(last.collect())
+        let last: BTreeMap<i64, i64> = last.collect();
+        Some(Box::new(move |id| last.get(&id).copied()))
     }
 
     fn stable_end(&self) -> i64 {

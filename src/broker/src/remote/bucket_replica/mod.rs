@@ -255,6 +255,7 @@ impl BrokerShard {
         let partition = Partition::open(log, Arc::clone(topic), Role::BucketCopy, wall_clock_ms())
             .expect("a new log has no producer state to decode");
         partition.limit_high_watermark(0);
+        self.producer_budget().add(&partition);
 
         let replica = Rc::new(BucketReplica {
             partition,
