@@ -46,6 +46,8 @@ counters! {
     WalWrites => "wal_writes",
     /// Fsyncs of the WAL.
     WalFsyncs => "wal_fsyncs",
+    /// Empty batches that an idle WAL wrote to confirm its last one. Each has an fsync.
+    WalEmptyBatches => "wal_empty_batches",
     /// WAL writes that needed no separate fsync (DSYNC). Each also counts as an fsync.
     WalDsyncWrites => "wal_dsync_writes",
     /// Event loop system calls to submit I/O, poll for it or sleep. The glommio engine reports only
@@ -191,6 +193,17 @@ counters! {
     ScrubbedBytes => "scrubbed_bytes",
     /// Truncations that removed committed records from a replica.
     CommittedTruncations => "committed_truncations",
+    /// Truncated records that this node had acknowledged, or may have before it restarted.
+    AcknowledgedRecordsTruncated => "acknowledged_records_truncated",
+    /// Leaders that this controller elected on the evidence of a single copy of the log.
+    UnconfirmedElections => "unconfirmed_elections",
+    /// Produce requests with acks=1 that waited for the followers, because the leader had no lease
+    /// or was handing over.
+    DeferredAcks => "deferred_acks",
+    /// Idempotent producers whose state was evicted before it expired, to stay within the budget.
+    ProducersEvicted => "producers_evicted",
+    /// Finished transactional IDs that have left memory, and remain on the disk.
+    TransactionalIdsEvicted => "transactional_ids_evicted",
     /// Warnings that another node has a different bucket or encryption setting.
     PeerStorageMismatches => "peer_storage_mismatches",
     /// Changes of a partition's replicas or preferred leader that the balancer started.

@@ -49,6 +49,20 @@ mutant! {
     /// Injected bug (replication): a broker with `write.caching` replicas claims to have lost
     /// nothing in a power cut.
     WriteCachingNotMarked,
+    /// Injected bug (replication): a partition without a leader elects its first eligible replica,
+    /// without comparing the logs.
+    ElectionIgnoresLogs,
+    /// Injected bug (replication): a replica that is not eligible wins an election by its last
+    /// leader epoch, although its log diverges from the eligible replica's.
+    DivergentLogElected,
+    /// Injected bug (replication): a leader acknowledges acks=1 early after its lease has ended.
+    LeaseIgnored,
+    /// Injected bug (replication): a leader resigns before its successor has all its records.
+    ResignsBeforeFollowersCatchUp,
+    /// Injected bug (producers): the retry of a producer whose state was evicted is appended again.
+    EvictedProducerAppendsAgain,
+    /// Injected bug (transactions): a transactional ID that has left memory is treated as new.
+    EvictedTransactionalIdForgotten,
     /// Injected bug (tiering): a local segment is deleted before the manifest that lists its copy
     /// is written.
     LocalDeletionBeforeManifest,

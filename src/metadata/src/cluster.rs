@@ -25,12 +25,16 @@ pub const METADATA_FORMAT_FEATURE: &str = "tailwater.metadata.version";
 /// only reported, and never stored.
 pub const KAFKA_METADATA_VERSION: (&str, i16) = ("metadata.version", 25);
 
-/// The only level of [`METADATA_FORMAT_FEATURE`] that a release supports.
+/// The level of [`METADATA_FORMAT_FEATURE`] of release 0.1.0.
 pub(crate) const FIRST_LEVEL: i16 = 1;
+
+/// The highest level of [`METADATA_FORMAT_FEATURE`] that this release supports. A node that
+/// supports it reports its logs for elections, and hands its leaderships over.
+pub const SECOND_LEVEL: i16 = 2;
 
 /// The level that stands in for a future one in the tests of rolling upgrades. A node supports it
 /// only with [`TEST_LEVEL_CONFIG`], so one binary can act as both the old and the new release.
-pub(crate) const TEST_LEVEL: i16 = FIRST_LEVEL + 1;
+pub(crate) const TEST_LEVEL: i16 = SECOND_LEVEL + 1;
 
 /// The static broker key that makes a node support [`TEST_LEVEL`].
 pub(crate) const TEST_LEVEL_CONFIG: &str = "unsafe.test.metadata.level.enable";

@@ -32,7 +32,7 @@ const ROOT_VERSION_BASE: u16 = 9;
 /// The highest feature level whose files this build can decode, which is the level for tests.
 /// Startup also checks
 /// [`StorageConfig::feature_level_max`](crate::StorageConfig::feature_level_max).
-const FEATURE_LEVEL_MAX: u16 = 2;
+const FEATURE_LEVEL_MAX: u16 = 3;
 /// Byte position of the checksum, which covers everything before it.
 const CRC_AT: usize = BLOCK_BYTES - 4;
 

@@ -13,7 +13,7 @@ use super::topic_keys::topic_key;
 use super::{BUCKET_CONFLICT_CONFIG, BucketConflict, plugins};
 use super::{ConfigSource, MIN_ISR_CONFIG, PER_BROKER_CONFIGS, REPLICATED_MARKER};
 use crate::MetadataError;
-use crate::cluster::{FIRST_LEVEL, TEST_LEVEL, TEST_LEVEL_CONFIG};
+use crate::cluster::{SECOND_LEVEL, TEST_LEVEL, TEST_LEVEL_CONFIG};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -268,7 +268,7 @@ impl BrokerSettings {
         if self.static_value(TEST_LEVEL_CONFIG) == Some("true") {
             TEST_LEVEL
         } else {
-            FIRST_LEVEL
+            SECOND_LEVEL
         }
     }
 

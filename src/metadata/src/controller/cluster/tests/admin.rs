@@ -301,7 +301,7 @@ fn new_level_is_usable_only_after_every_broker_supports_it_and_it_is_finalized()
     cluster.join(upgraded(1));
     let error = cluster.create(topic(TEST_LEVEL_TOPIC, 1, 1)).unwrap_err();
     assert!(
-        error.to_string().contains("tailwater.metadata.version=2"),
+        error.to_string().contains("tailwater.metadata.version=3"),
         "{error}"
     );
 
