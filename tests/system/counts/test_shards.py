@@ -87,7 +87,7 @@ class Counted(Foreground):
     def memory_mib(self):
         return int(re.search(r"RssAnon:\s+(\d+)", (self.proc / "status").read_text())[1]) / 1024
 
-    def counters(self, names=("mesh_messages", "wal_fsyncs")):
+    def counters(self, names=("mesh_messages", "wal_fsyncs", "wal_empty_batches")):
         """Returns the counters' values so far. They come from the log, because a scrape of /metrics would itself send
         messages."""
         with self.log.open() as log:
@@ -130,13 +130,14 @@ def count_events(broker, shards, requests):
         counters, wakeups = broker.counters(), broker.wakeups()
         for _ in range(requests):
             run(load)
-        # Count the writes that follow the last response, but not the empty batches after them.
+        # Count the writes that follow the last response.
         wait_until_stable("the number of WAL fsyncs", broker.counters, seconds=0.1)
         wakeups = increase(wakeups, broker.wakeups())
-        messages, fsyncs = increase(counters, broker.counters())
+        messages, fsyncs, empty_batches = increase(counters, broker.counters())
         broker.wait_until_synced()
         yield MESSAGES, name, messages / requests
-        yield FSYNCS, name, fsyncs / requests
+        # With many shards, each is idle between its requests, and for how long depends on the machine.
+        yield FSYNCS, name, (fsyncs - empty_batches) / requests
         yield WAKEUPS, name, sum(wakeups) / requests
         yield SHARD_0, name, wakeups[0] * shards / max(sum(wakeups), 1)
     yield FIXED, "Private memory after the workloads, MiB", broker.memory_mib()

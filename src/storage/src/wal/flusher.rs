@@ -494,6 +494,7 @@ impl Wal {
             .borrow_mut()
             .allocate(plan.length as u64, Purpose::Appends)?;
         let built = build_header_only_batch(&mut plan, self.chain_at(&placement));
+        count(Counter::WalEmptyBatches);
 
         let last_end_lsn = chain.last_end_lsn;
         let effects = BatchEffects::none(chain.last_built_seq);
