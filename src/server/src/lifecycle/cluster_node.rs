@@ -26,13 +26,14 @@ use tailwater_cluster::{
 };
 use tailwater_metadata::{Endpoint, MetadataError};
 use tailwater_shards::{Accepted, Listener, Mesh, ShardId, Task, shard, sleep, spawn};
+use tailwater_storage::TornWrites;
 
 use super::acceptor::bind;
 use super::catch_up::{CatchUp, NotInSync};
 use super::restore_wait;
 use super::server::{ClusterInfo, ListenerInfo, StartInfo};
 use super::shard_main::{Message, ShardMain, ShardResponse, StartedShards};
-use super::startup::{Booted, Recovery};
+use super::startup::{Booted, Recovery, warn_of_torn_writes};
 use crate::config::advertised_brokers::{Identity, kafka_uuid};
 use crate::config::{ListenerConfig, ServerConfig};
 use crate::constants::{FENCED_CHECK_INTERVAL, FIRST_USER_RETRY};
@@ -171,6 +172,7 @@ struct StartedNode {
     /// The bound client listeners.
     listeners: Vec<Listener>,
     info: StartInfo,
+    unnamed_torn_writes: TornWrites,
 }
 
 impl ShardMain {
@@ -199,6 +201,7 @@ impl ShardMain {
             running,
             listeners,
             info,
+            unnamed_torn_writes,
         } = match result {
             Ok(node) => node,
             Err(error) => {
@@ -219,7 +222,7 @@ impl ShardMain {
             node.controlled_shutdown().await;
             Ok(())
         };
-        let serving = self.serve_clients(node, listeners, mesh);
+        let serving = self.serve_clients(node, listeners, mesh, unnamed_torn_writes);
         let broker = self.booted().expect("the broker has started").broker;
         let publishing = async { cluster_gauges::publish_controller(status, &broker, node).await };
         let steps = [
@@ -259,9 +262,10 @@ impl ShardMain {
         let StartedShards {
             listeners,
             mut info,
-            recovery,
+            mut recovery,
         } = self.start_shards(mesh).await?;
 
+        let unnamed_torn_writes = std::mem::take(&mut recovery.unnamed_torn_writes);
         let params = self.node_params(recovery);
         let node = Node::start(params).await;
         let node = node.map_err(|error| StartError::Cluster(error.to_string()))?;
@@ -290,6 +294,7 @@ impl ShardMain {
             running: RunningNode { node, tasks },
             listeners,
             info,
+            unnamed_torn_writes,
         })
     }
 
@@ -349,9 +354,15 @@ impl ShardMain {
         node: &Node,
         listeners: Vec<Listener>,
         mesh: &Mesh<Message, ShardResponse>,
+        unnamed_torn_writes: TornWrites,
     ) -> Result<(), NodeFailure> {
         node.ready().await;
         let broker = self.booted().expect("the broker has started").broker;
+
+        // Repeat the warning of recovery, now that the topics have names.
+        warn_of_torn_writes(&unnamed_torn_writes, Some(&broker.image()));
+        drop(unnamed_torn_writes);
+
         broker
             .image()
             .check_remote_storage()

@@ -12,12 +12,12 @@
 use std::time::Duration;
 
 use tailwater_broker::{Broker, BrokerConfig, BrokerMesh, RecoveredMetadata, recovery_topics};
-use tailwater_metadata::MetadataState;
 use tailwater_metadata::config::BrokerSettings;
+use tailwater_metadata::{MetadataImage, MetadataState};
 use tailwater_shards::{ShardId, shard};
 use tailwater_storage::{
     ClusterPlan, Generation, MetadataReplay, RecoveredShard, RecoveryReport, Storage,
-    StorageConfig, StorageError, is_standalone_directory, recover as recover_storage,
+    StorageConfig, StorageError, TornWrites, is_standalone_directory, recover as recover_storage,
     recover_cluster_node,
 };
 use uuid::Uuid;
@@ -47,6 +47,8 @@ pub(crate) struct Recovery {
     pub(crate) metadata_to_convert: Option<MetadataState>,
     /// The recovery summary for the startup banner.
     pub(crate) summary: String,
+    /// The torn writes whose topics cannot be named until the node has joined its cluster.
+    pub(crate) unnamed_torn_writes: TornWrites,
     /// The recovered state of each shard, in shard order.
     pub(crate) shard_states: Vec<ShardBootState>,
 }
@@ -84,6 +86,16 @@ pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartEr
 
     let mut summary = describe_recovery(&recovered.report);
 
+    // A cluster node warns with topic IDs now, because it may never get the names.
+    let torn_writes = std::mem::take(&mut recovered.report.torn_writes);
+    let unnamed_torn_writes = if let Some(state) = &state {
+        warn_of_torn_writes(&torn_writes, Some(state.image()));
+        TornWrites::default()
+    } else {
+        warn_of_torn_writes(&torn_writes, None);
+        torn_writes
+    };
+
     // Check the replayed metadata against the current configuration. A tiered topic without a
     // bucket is an error, whereas a limit that had to be lowered is only a warning.
     if let Some(state) = &state {
@@ -116,6 +128,7 @@ pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartEr
         has_logs: recovered.report.partitions > 0,
         metadata_to_convert,
         summary,
+        unnamed_torn_writes,
         shard_states: shard_states.collect(),
     })
 }
@@ -197,6 +210,20 @@ pub(crate) fn storage_config(
     }
 }
 
+/// Logs what recovery has dropped with the torn writes, if anything. Topics that `image` does not
+/// have appear with their IDs.
+pub(super) fn warn_of_torn_writes(torn_writes: &TornWrites, image: Option<&MetadataImage>) {
+    if torn_writes.is_empty() {
+        return;
+    }
+    let topic_name = |id| Some(image?.topic_by_id(id)?.name.to_string());
+    tracing::warn!(
+        dropped = torn_writes.describe(topic_name),
+        "recovery dropped an incomplete or damaged last write; if the disk damaged it, it may have \
+         been acknowledged, and only other replicas still have it"
+    );
+}
+
 /// Formats the recovery summary for the startup banner.
 fn describe_recovery(report: &RecoveryReport) -> String {
     if report.new_directory {
@@ -268,5 +295,6 @@ pub(crate) async fn start(
     let broker = Broker::start(state.broker, storage.clone(), mesh, &config)
         .map_err(|error| StartError::Storage(error.to_string()))?;
     broker.set_coordinator_memory_limit(context.config.memory_plan_of(shard()).coordinators_bytes);
+    broker.set_producer_memory_limit(context.config.memory_plan_of(shard()).producers_bytes);
     Ok(Booted { broker, storage })
 }

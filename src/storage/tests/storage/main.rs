@@ -42,4 +42,5 @@ mod single_shard;
 mod staging;
 mod startup;
 mod tiered;
+mod torn_writes;
 mod truncation;
