@@ -131,10 +131,7 @@ fn heartbeat(broker_id: i32, wants_shutdown: bool) -> Step {
         metadata_version: 0,
         is_ready: true,
         wants_shutdown,
-        is_degraded: false,
-        bucket: None,
-        awaits_bucket: false,
-        vouched_generation: None,
+        ..BrokerHeartbeatRequest::default()
     }))
 }
 

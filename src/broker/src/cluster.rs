@@ -8,6 +8,7 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
@@ -25,8 +26,11 @@ use crate::{Broker, BrokerError, ControlPlane};
 /// The result of [`Broker::check_health`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BrokerHealth {
-    /// Whether the disk is full, or a shard's WAL has stalled.
-    pub is_degraded: bool,
+    /// Whether the disk is full.
+    pub is_disk_full: bool,
+    /// The longest that a shard has been waiting for one write or fsync. That includes any time in
+    /// which the shard did not run.
+    pub wal_stall: Duration,
     /// Whether a request to the bucket has failed or hung within the last minute.
     pub has_bucket_errors: bool,
 }

@@ -51,4 +51,16 @@ impl ClusterConfig {
             restored_from_backup: false,
         }
     }
+
+    /// Returns the length of a [lease](tailwater_partition::Lease). The other half of the session
+    /// allows for clocks that drift, and lets the followers fetch the last records.
+    pub(crate) fn lease(&self) -> Duration {
+        self.session_timeout / 2
+    }
+
+    /// Returns how long after a majority has confirmed a controller no successor fences a broker.
+    /// The voters wait for two election timeouts, and the successor for a quarter of a session.
+    pub(crate) fn succession_time_min(&self) -> Duration {
+        2 * self.election_timeout + self.session_timeout / 4
+    }
 }

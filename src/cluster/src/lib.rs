@@ -24,6 +24,7 @@ mod cluster_id;
 mod config;
 mod consumer_lag;
 mod controller_client;
+mod delays;
 mod error;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]

@@ -8,6 +8,9 @@
 //! can therefore get heartbeat responses and yet no metadata, for example behind a firewall that
 //! blocks incoming connections. Such a broker is *stuck*. It stops sending heartbeats on purpose,
 //! so that the controller fences it and moves its leaderships.
+//!
+//! A heartbeat's response renews the broker's [`Lease`], and can request
+//! [reports](tailwater_metadata::replica_report) for elections, which the next heartbeat carries.
 
 use std::cell::Cell;
 use std::pin::pin;
@@ -16,14 +19,19 @@ use std::time::Duration;
 
 use futures_util::future::{select, try_join};
 use tailwater_broker::Broker;
-use tailwater_metadata::cluster_request::BrokerHeartbeatRequest;
+use tailwater_metadata::cluster_request::{
+    ADAPTED_SESSION_MAX, BrokerHeartbeatRequest, BrokerHeartbeatResponse, DISK_STALL_MIN,
+};
+use tailwater_metadata::replica_report::{ReplicaReport, ReportRequest};
 use tailwater_metadata::{BrokerIdentity, MetadataError};
+use tailwater_partition::Lease;
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{Instant, now, sleep, sleep_until, timeout};
 
 use crate::controller_client::{ControllerClient, NoResponse, Versioned};
 use crate::publisher::MetadataPublisher;
 use crate::quorum::Quorum;
+use crate::rpc::millis;
 use crate::{ClusterConfig, ClusterError};
 
 /// The timeout of one registration attempt.
@@ -35,8 +43,8 @@ const DUPLICATE_RETRY_SESSIONS: u32 = 5;
 const STUCK_HEARTBEAT_SESSIONS: u32 = 10;
 /// A broker reports that it is not ready after this many session timeouts without a controller.
 const DISCONNECTED_SESSIONS: u32 = 3;
-/// The heartbeat interval during a controlled shutdown.
-const SHUTDOWN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(10);
+/// The heartbeat interval during a controlled shutdown, and while an election waits for reports.
+const SHORT_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(5);
 /// The longest that a controlled shutdown takes.
 const CONTROLLED_SHUTDOWN_MAX: Duration = Duration::from_secs(3);
 /// The interval between warnings while the broker has no controller or does not receive metadata.
@@ -58,6 +66,9 @@ pub(crate) struct BrokerLifecycle {
     identity: BrokerIdentity,
     heartbeat_interval: Duration,
     election_timeout: Duration,
+    lease: Lease,
+    /// The longest lease that this broker takes.
+    lease_max: Duration,
     quorum: Rc<Quorum>,
     broker: Broker,
     client: Rc<ControllerClient>,
@@ -66,6 +77,8 @@ pub(crate) struct BrokerLifecycle {
     phase_changed: Notify,
     /// When the controller last responded.
     last_response: Cell<Instant>,
+    /// The Raft term at the last response to a heartbeat.
+    last_response_term: Cell<Option<u64>>,
     /// Whether that response asked this broker to test its access to the object storage bucket.
     should_probe_bucket: Cell<bool>,
     /// When this broker last had a responding controller while it was not stuck.
@@ -85,6 +98,8 @@ impl BrokerLifecycle {
             identity,
             heartbeat_interval: config.heartbeat_interval,
             election_timeout: config.election_timeout,
+            lease: Lease::default(),
+            lease_max: config.lease(),
             quorum,
             broker,
             client,
@@ -92,6 +107,7 @@ impl BrokerLifecycle {
             phase: Cell::new(Phase::Unregistered),
             phase_changed: Notify::new(),
             last_response: Cell::new(now()),
+            last_response_term: Cell::new(None),
             should_probe_bucket: Cell::new(false),
             informed_at: Cell::new(now()),
         }
@@ -123,6 +139,7 @@ impl BrokerLifecycle {
     /// Registers the broker, and then sends heartbeats and publishes metadata. Returns only with an
     /// error.
     pub(crate) async fn run(&self) -> Result<(), ClusterError> {
+        self.broker.require_lease(self.lease.clone()).await;
         let broker_epoch = self.register().await?;
         self.last_response.set(now());
         self.set_phase(Phase::Running);
@@ -186,6 +203,7 @@ impl BrokerLifecycle {
         let mut next_warning = now();
         let mut is_stuck = false;
         let mut was_degraded = false;
+        let mut report_requests: Option<Vec<ReportRequest>> = None;
         loop {
             let began = now();
             let phase = self.phase.get();
@@ -199,16 +217,28 @@ impl BrokerLifecycle {
             // The health check returns only while every shard makes progress, so a stalled shard
             // gets the broker fenced.
             let health = self.broker.check_health(is_informed).await;
-            if health.is_degraded && !was_degraded {
-                tracing::warn!("the disk is full or stalled; leaderships move to other brokers");
+            let delays = &self.quorum.delays;
+            delays.record_pause(began.elapsed());
+
+            let stall = delays.measure_stall(health.wal_stall, self.heartbeat_interval);
+            let is_degraded = health.is_disk_full || stall >= DISK_STALL_MIN;
+            if is_degraded && !was_degraded {
+                tracing::warn!(
+                    "the disk is full or stalled; leaderships may move to other brokers"
+                );
             }
-            was_degraded = health.is_degraded;
+            was_degraded = is_degraded;
 
             // The broker is stuck if it is behind the controller and applies nothing, or if the
-            // controller responds to heartbeats without ever contacting this node through Raft.
+            // controller responds to heartbeats without ever contacting this node through Raft. A
+            // large change can keep the shards busy for longer than a session.
             let metadata_version = self.publisher.version();
             let session_timeout = self.quorum.session_timeout();
-            is_stuck = progress.stuck_for(metadata_version, now()) > session_timeout
+            let mut stuck_max = session_timeout;
+            if self.publisher.is_applying() {
+                stuck_max = stuck_max.max(ADAPTED_SESSION_MAX);
+            }
+            is_stuck = progress.stuck_for(metadata_version, now()) > stuck_max
                 || progress.leader_silence(self.quorum.last_leader_contact())
                     > session_timeout.max(2 * self.election_timeout);
 
@@ -218,7 +248,11 @@ impl BrokerLifecycle {
                 metadata_version,
                 is_ready: metadata_version > 0 && !is_stuck,
                 wants_shutdown: phase != Phase::Running,
-                is_degraded: health.is_degraded,
+                is_degraded,
+                stall_ms: (is_degraded && !health.is_disk_full).then(|| millis(stall)),
+                disk_latency_ms: millis(delays.disk_latency()),
+                session_timeout_ms: millis(session_timeout),
+                reports: self.collect_reports(report_requests.take()).await,
                 bucket: self
                     .broker
                     .probe_bucket(health.has_bucket_errors || self.should_probe_bucket.get()),
@@ -235,7 +269,7 @@ impl BrokerLifecycle {
             let is_overdue = now() - self.last_response.get()
                 > self.quorum.session_timeout() * STUCK_HEARTBEAT_SESSIONS;
             if !is_stuck || !self.publisher.is_unfenced() || is_overdue {
-                self.send_heartbeat(request, &mut progress).await?;
+                report_requests = self.send_heartbeat(request, &mut progress).await?;
             }
 
             if (is_stuck || !self.has_controller()) && now() >= next_warning {
@@ -247,16 +281,30 @@ impl BrokerLifecycle {
                 );
             }
 
-            self.wait_for_next_heartbeat(began, phase, metadata_version)
+            let interval = if phase == Phase::ShuttingDown || report_requests.is_some() {
+                SHORT_HEARTBEAT_INTERVAL
+            } else {
+                self.heartbeat_interval
+            };
+            self.wait_for_next_heartbeat(began + interval, phase, metadata_version)
                 .await;
         }
     }
 
+    async fn collect_reports(&self, requests: Option<Vec<ReportRequest>>) -> Vec<ReplicaReport> {
+        match requests {
+            Some(requests) if !requests.is_empty() => self.broker.report_replicas(requests).await,
+            _ => Vec::new(),
+        }
+    }
+
+    /// Sends one heartbeat. Returns the controller's requests for reports.
     async fn send_heartbeat(
         &self,
         request: BrokerHeartbeatRequest,
         progress: &mut MetadataProgress,
-    ) -> Result<(), ClusterError> {
+    ) -> Result<Option<Vec<ReportRequest>>, ClusterError> {
+        let sent_at = now();
         match self
             .client
             .call_typed(request, self.quorum.session_timeout() / 2)
@@ -269,7 +317,8 @@ impl BrokerLifecycle {
                 if !self.has_controller() {
                     tracing::info!("the controller is responding again");
                 }
-                self.last_response.set(now());
+                self.record_response();
+                self.update_lease(sent_at, &response);
                 self.should_probe_bucket.set(response.should_probe_bucket);
                 self.broker
                     .set_vouched_generation(response.vouched_generation);
@@ -277,6 +326,7 @@ impl BrokerLifecycle {
                 if response.should_shut_down && self.phase.get() == Phase::ShuttingDown {
                     self.set_phase(Phase::MayStop(committed_version));
                 }
+                return Ok(response.report_requests);
             }
             Ok(Versioned {
                 response: Err(MetadataError::StaleBrokerEpoch),
@@ -291,16 +341,36 @@ impl BrokerLifecycle {
             }) => tracing::debug!(%error, "heartbeat rejected"),
             Err(NoResponse) => self.broker.set_vouched_generation(None),
         }
-        Ok(())
+        Ok(None)
     }
 
-    /// Waits until the next heartbeat is due. Returns early if the phase is no longer `phase`, or
-    /// if the last heartbeat reported `version` 0 and the first metadata image has arrived since.
-    async fn wait_for_next_heartbeat(&self, began: Instant, phase: Phase, version: u64) {
-        let interval = match phase {
-            Phase::ShuttingDown => SHUTDOWN_HEARTBEAT_INTERVAL,
-            _ => self.heartbeat_interval,
-        };
+    /// Notes that the controller has responded. A gap is a delay to allow for, unless an election
+    /// explains it.
+    fn record_response(&self) {
+        let gap = self.last_response.replace(now()).elapsed();
+        let term = self.quorum.raft.status().term;
+        if self.last_response_term.replace(Some(term)) == Some(term) {
+            let delay = gap.saturating_sub(self.heartbeat_interval);
+            self.quorum.delays.record_late_heartbeat(delay);
+        }
+    }
+
+    /// Applies the response to a heartbeat that was sent at `sent_at` to the lease.
+    fn update_lease(&self, sent_at: Instant, response: &BrokerHeartbeatResponse) {
+        if response.is_fenced || self.phase.get() != Phase::Running {
+            return self.lease.give_up();
+        }
+
+        // A controller of release 0.1.0 grants no lease, but also waits for a session timeout.
+        let granted = response.lease_ms.map(|ms| Duration::from_millis(ms.into()));
+        let lease = granted.map_or(self.lease_max, |granted| granted.min(self.lease_max));
+        self.lease.renew(sent_at + lease);
+    }
+
+    /// Waits until the next heartbeat is `due`. Returns early if the phase is no longer `phase`, if
+    /// the last heartbeat reported `version` 0 and the first metadata image has arrived since, or if
+    /// the controller may have changed.
+    async fn wait_for_next_heartbeat(&self, due: Instant, phase: Phase, version: u64) {
         let needs_early_heartbeat = async {
             // Report the first image at once, because the controller can then unfence the broker.
             while self.phase.get() == phase && (version > 0 || self.publisher.version() == 0) {
@@ -311,9 +381,11 @@ impl BrokerLifecycle {
                 .await;
             }
         };
+        let needs_early_heartbeat = pin!(needs_early_heartbeat);
+        let elected = pin!(self.quorum.raft.changed());
         select(
-            pin!(sleep_until(began + interval)),
-            pin!(needs_early_heartbeat),
+            pin!(sleep_until(due)),
+            select(needs_early_heartbeat, elected),
         )
         .await;
     }
@@ -321,14 +393,15 @@ impl BrokerLifecycle {
     /// Asks the controller to move this broker's leaderships, and waits until it has. Gives up
     /// without a controller.
     pub(crate) async fn controlled_shutdown(&self) {
+        // The broker exits even if no follower catches up in time.
+        self.lease.give_up();
         if !self.has_controller() {
             return;
         }
 
-        // Let the followers catch up first. The heartbeats then ask for the shutdown, and the
-        // controller's response names the metadata version in which the leaderships have moved.
+        // The heartbeats ask for the shutdown, and carry the leaders' resignations. The controller's
+        // last response names the metadata version in which the leaderships have moved.
         let handover = async {
-            self.broker.prepare_handover().await;
             self.set_phase(Phase::ShuttingDown);
             while self.has_controller() {
                 if let Phase::MayStop(version) = self.phase.get() {

@@ -20,12 +20,13 @@ use futures_util::future::{FutureExt, LocalBoxFuture};
 use tailwater_broker::{Broker, BrokerError, ControlPlane};
 use tailwater_metadata::balancer::BalancerStatus;
 use tailwater_metadata::config::BrokerSettings;
+use tailwater_metadata::request::ItemResults;
 use tailwater_metadata::{
-    BrokerIdentity, ControllerRequest, ControllerResponse, Endpoint, MetadataState,
+    BrokerIdentity, ControllerRequest, ControllerResponse, Endpoint, MetadataError, MetadataState,
     supported_features,
 };
 use tailwater_shards::sync::Semaphore;
-use tailwater_shards::{Task, dir, now, random_uuid, shard_count, spawn, timeout};
+use tailwater_shards::{Task, YieldBudget, dir, now, random_uuid, shard_count, spawn, timeout};
 use tailwater_storage::{CLUSTER_DIR_NAME, ClusterPlan, Generation, Storage};
 use uuid::Uuid;
 
@@ -180,6 +181,11 @@ impl Node {
         let connector = peers.clone();
         self.spawn("controller", async move |quorum, _| {
             quorum.run(&broker, &connector).await;
+            Ok(())
+        });
+
+        self.spawn("pauses", async |quorum, _| {
+            quorum.delays.watch_pauses().await;
             Ok(())
         });
 
@@ -465,8 +471,10 @@ impl Services {
         let deadline = now() + limit;
         let permit = timeout(limit, self.admin_requests.acquire(1)).await;
         let permit = permit.map_err(|_| NoResponse)?;
+        let is_preferred_election =
+            matches!(&request, ControllerRequest::ElectLeaders(request) if !request.is_unclean);
         let Versioned {
-            response,
+            mut response,
             metadata_version: version,
         } = self
             .client
@@ -476,8 +484,33 @@ impl Services {
 
         // Wait until this broker has applied the change, because the client expects its next
         // request to see it.
-        let _ = timeout(PUBLICATION_TIMEOUT, self.publisher.wait_for(version)).await;
+        let published = timeout(PUBLICATION_TIMEOUT, self.publisher.wait_for(version)).await;
+        if let ControllerResponse::ElectLeaders(results) = &mut response
+            && is_preferred_election
+            && published.is_ok()
+        {
+            let handovers = self.wait_for_handovers(results);
+            let waited = timeout(deadline - now().min(deadline), handovers).await;
+            waited.map_err(|_| NoResponse)?;
+        }
         Ok(response)
+    }
+
+    /// Waits until the leaders of the successful preferred elections have handed over. Turns a
+    /// result into an error if the preferred replica was no longer available by then.
+    async fn wait_for_handovers(&self, results: &mut ItemResults<(String, i32), ()>) {
+        let mut work = YieldBudget::default();
+        for ((name, index), result) in results.iter_mut().filter(|(_, result)| result.is_ok()) {
+            let state = || self.broker.image().topic(name)?.state(*index).cloned();
+            while state().is_some_and(|state| state.is_handing_over) {
+                self.publisher.published().await;
+            }
+
+            if state().is_some_and(|state| state.preferred_leader() != Some(state.leader)) {
+                *result = Err(MetadataError::PreferredLeaderNotAvailable);
+            }
+            work.spend(1).await;
+        }
     }
 }
 

@@ -16,7 +16,7 @@ use futures_util::future::select;
 use tailwater_broker::Broker;
 use tailwater_client::{Address, Error as ClientError};
 use tailwater_partition::PeerStatus;
-use tailwater_raft::MemberStatus;
+use tailwater_raft::{MemberStatus, QuorumStatus};
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{
     ClockReading, Instant, ShardId, Task, host_clock_ms, now, sleep_until, spawn, timeout,
@@ -100,7 +100,9 @@ pub(crate) async fn run(quorum: Rc<Quorum>, connector: PeerConnector, broker: Br
     let mut clocks = ClockComparison::new(now());
     loop {
         // Start and stop the watchers to match the current members.
-        let members = quorum.raft.status().members;
+        let raft_status = quorum.raft.status();
+        let has_leader_exited = has_leader_exited(&raft_status, &peers);
+        let members = raft_status.members;
         let addresses = monitor.addresses(&members);
         peers.retain(|id, peer| addresses.get(id) == Some(&peer.addresses));
         for (id, addresses) in addresses {
@@ -109,7 +111,8 @@ pub(crate) async fn run(quorum: Rc<Quorum>, connector: PeerConnector, broker: Br
                 .or_insert_with(|| monitor.start(id, addresses));
         }
 
-        // Adapt Raft's timeouts to the slowest voter.
+        // Adapt Raft's timeouts to the slowest voter, and to this node's own delays. A leader that
+        // has exited is not merely late, so its successor is elected as fast as ever.
         let voters = members
             .iter()
             .filter(|status| status.is_voter)
@@ -118,9 +121,11 @@ pub(crate) async fn run(quorum: Rc<Quorum>, connector: PeerConnector, broker: Br
         let round_trips = voters
             .iter()
             .filter_map(|id| Some(peers.get(id)?.observations.borrow().round_trip()));
-        quorum
-            .raft
-            .set_round_trip(round_trips.max().unwrap_or_default());
+        let mut delay = 2 * round_trips.max().unwrap_or_default();
+        if !has_leader_exited {
+            delay = delay.max(quorum.delays.longest());
+        }
+        quorum.raft.tolerate_delay(delay);
 
         let status = summarize(&peers, &voters);
         if quorum.peer_status.replace(status.clone()) != status {
@@ -144,6 +149,14 @@ pub(crate) async fn run(quorum: Rc<Quorum>, connector: PeerConnector, broker: Br
         let changed = pin!(quorum.raft.changed());
         _ = timeout(PING_INTERVAL, select(observed, changed)).await;
     }
+}
+
+/// Returns whether the last Raft leader refuses connections, and has no successor yet.
+fn has_leader_exited(status: &QuorumStatus, peers: &BTreeMap<i32, Peer>) -> bool {
+    let last_contact = status.last_leader_contact.map(|contact| contact.leader);
+    let leader = status.leader.or(last_contact);
+    let peer = leader.and_then(|leader| peers.get(&leader.node_id));
+    peer.is_some_and(|peer| peer.observations.borrow().is_refusing)
 }
 
 /// Combines the observations of all other nodes. `voters` includes this node if it votes.

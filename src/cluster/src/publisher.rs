@@ -37,6 +37,8 @@ pub(crate) struct MetadataPublisher {
     version: Cell<u64>,
     /// Whether the broker is unfenced in that version.
     is_unfenced: Cell<bool>,
+    /// Whether the shards are working on an image.
+    is_applying: Cell<bool>,
     published: Notify,
 }
 
@@ -56,6 +58,7 @@ impl MetadataPublisher {
             cached_topics,
             version: Cell::new(0),
             is_unfenced: Cell::new(false),
+            is_applying: Cell::new(false),
             published: Notify::new(),
         }
     }
@@ -66,6 +69,10 @@ impl MetadataPublisher {
 
     pub(crate) fn is_unfenced(&self) -> bool {
         self.is_unfenced.get()
+    }
+
+    pub(crate) fn is_applying(&self) -> bool {
+        self.is_applying.get()
     }
 
     /// Waits for the next image.
@@ -175,7 +182,9 @@ impl MetadataPublisher {
                     .await?;
             }
 
+            self.is_applying.set(true);
             self.broker.publish_metadata(Arc::new(image), changes).await;
+            self.is_applying.set(false);
             self.version.set(version);
             let was_unfenced = self.is_unfenced.replace(is_unfenced);
             if is_unfenced && !was_unfenced {

@@ -45,6 +45,11 @@ pub(crate) const INLINE_HEADER_BYTES_MAX: usize = 64 << 10;
 /// The timeout of an [`identify`] call.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Converts a duration to the milliseconds of a message.
+pub(crate) fn millis(duration: Duration) -> u32 {
+    u32::try_from(duration.as_millis()).unwrap_or(u32::MAX)
+}
+
 /// A request to another node's control plane.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct PeerRequest {

@@ -5,11 +5,18 @@
 //! instead of on followers. An *incarnation* is one run of a broker's process.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::replica_report::{ReplicaReport, ReportRequest};
 use crate::{BrokerIdentity, BrokerIds, MetadataError, PartitionState};
+
+/// The shortest wait for one write or fsync at which a disk counts as stalled.
+pub const DISK_STALL_MIN: Duration = Duration::from_millis(500);
+/// The longest session timeout that pauses or a slow network can cause.
+pub const ADAPTED_SESSION_MAX: Duration = Duration::from_secs(10);
 
 /// A broker's request to join the cluster (KIP-631). The response is its broker epoch. Repeating it
 /// has no effect.
@@ -26,7 +33,7 @@ pub struct RegisterBrokerRequest {
 }
 
 /// A broker's periodic report, which extends its session (KIP-631).
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct BrokerHeartbeatRequest {
     /// The broker's ID.
     pub broker_id: i32,
@@ -39,8 +46,21 @@ pub struct BrokerHeartbeatRequest {
     /// Whether the broker asks for a controlled shutdown.
     pub wants_shutdown: bool,
     /// Whether the broker's disk is full or stalled. It then leaves every ISR that keeps its
-    /// minimum size without it.
+    /// minimum size without it, unless the controller excuses the [stall](Self::stall_ms).
     pub is_degraded: bool,
+    /// The duration of the stall, if that is the only reason for `is_degraded`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stall_ms: Option<u32>,
+    /// The longest that the broker has recently waited for its disk, including a current wait.
+    #[serde(default)]
+    pub disk_latency_ms: u32,
+    /// The session timeout that the broker needs, given its recent pauses. The controller's own
+    /// applies if it is longer.
+    #[serde(default)]
+    pub session_timeout_ms: u32,
+    /// The reports that the last response requested, as far as the replicas could give them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub reports: Vec<ReplicaReport>,
     /// The result of the broker's *probes*: test writes and reads of the bucket, which brokers make
     /// only during an outage. `None` if there is no such result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -65,10 +85,18 @@ pub enum BucketAccess {
 }
 
 /// The response to a [`BrokerHeartbeatRequest`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrokerHeartbeatResponse {
     /// Whether the broker is fenced.
     pub is_fenced: bool,
+    /// The time from the sending of the heartbeat in which no controller fences the broker, unless
+    /// it has exited. The owner of the Raft log sets it. Release 0.1.0 does not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease_ms: Option<u32>,
+    /// The reports that the next heartbeat should carry. If this is set, even to an empty list, an
+    /// election is waiting for the broker, and the heartbeat should follow soon.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub report_requests: Option<Vec<ReportRequest>>,
     /// Whether the controlled shutdown is complete, so that the broker may exit.
     pub should_shut_down: bool,
     /// Whether the broker should probe the bucket, because some broker reports

@@ -72,6 +72,7 @@ mod partition_state;
 mod placement;
 pub mod planner;
 mod record;
+pub mod replica_report;
 pub mod request;
 pub mod security;
 mod state;
@@ -82,7 +83,7 @@ mod topic_ref;
 pub use bucket_readers::BucketReaders;
 pub use cluster::{
     BrokerIdentity, BrokerRegistration, ClusterImage, Endpoint, KAFKA_METADATA_VERSION,
-    METADATA_FORMAT_FEATURE, SHARE_FEATURE, STREAMS_FEATURE, supported_features,
+    METADATA_FORMAT_FEATURE, SECOND_LEVEL, SHARE_FEATURE, STREAMS_FEATURE, supported_features,
 };
 pub use cluster::{LEADER_EPOCH_GAP, PRODUCER_ID_GAP};
 pub use controller::{

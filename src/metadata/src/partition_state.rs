@@ -20,6 +20,8 @@ pub(crate) const STATE_BYTES_MIN: usize = 10 * 4 + 1;
 const HAS_RESET: u8 = 1;
 const IS_BALANCING: u8 = 2;
 const IS_DISPLACED: u8 = 4;
+/// Release 0.1.0 ignores this flag, so it needs no feature level.
+const IS_HANDING_OVER: u8 = 8;
 
 /// The value of [`PartitionState::leader`] while a partition has no leader.
 pub const NO_LEADER: i32 = -1;
@@ -64,6 +66,10 @@ pub struct PartitionState {
     /// replica because of a restart or a failure. It is the partition's preferred leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub displaced_from: Option<i32>,
+    /// Whether another replica is to lead as soon as the leader has
+    /// [resigned](crate::replica_report::ReplicaStatus::Resigned). Only a new leader epoch ends it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_handing_over: bool,
 }
 
 /// A break in a partition's history: an unclean election, the recovery of a lost metadata quorum,
@@ -106,6 +112,7 @@ impl PartitionState {
             reset: None,
             is_balancing: false,
             displaced_from: None,
+            is_handing_over: false,
         }
     }
 
@@ -122,7 +129,7 @@ impl PartitionState {
     }
 
     /// Returns the broker that should lead when all brokers are healthy.
-    pub(crate) fn preferred_leader(&self) -> Option<i32> {
+    pub fn preferred_leader(&self) -> Option<i32> {
         self.displaced_from.or(self.replicas.first().copied())
     }
 
@@ -147,6 +154,9 @@ impl PartitionState {
         }
         if self.displaced_from.is_some() {
             flags |= IS_DISPLACED;
+        }
+        if self.is_handing_over {
+            flags |= IS_HANDING_OVER;
         }
         flags
     }
@@ -188,10 +198,12 @@ impl PartitionState {
             reset: None,
             is_balancing: false,
             displaced_from: None,
+            is_handing_over: false,
         };
 
         let flags = from.u8()?;
         state.is_balancing = flags & IS_BALANCING != 0;
+        state.is_handing_over = flags & IS_HANDING_OVER != 0;
         if flags & HAS_RESET != 0 {
             state.reset = Some(LogReset {
                 leader_epoch: from.i32()?,

@@ -21,7 +21,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{Instant, Sleep, poll_began, sleep_until};
+use tailwater_shards::{Counter, Instant, Sleep, count, poll_began, sleep_until};
 use tailwater_storage::{WalBatchTimes, WalWait};
 
 use crate::acks::{Acks, DurabilityLevel};
@@ -258,12 +258,15 @@ impl Future for CommitWait {
                 .map(Err);
         }
 
-        if self.poll_high_watermark(cx)?.is_pending() {
-            return self.poll_deadline(cx, None).map(Err);
+        // A leader that may have been replaced makes acks=1 wait like acks=all.
+        if self.acks == Acks::Leader && !self.partition.try_ack_early(self.end_offset) {
+            count(Counter::DeferredAcks);
+            self.acks = Acks::All;
+            return self.poll(cx);
         }
 
-        if self.acks == Acks::Leader {
-            self.partition.record_early_ack(self.end_offset);
+        if self.poll_high_watermark(cx)?.is_pending() {
+            return self.poll_deadline(cx, None).map(Err);
         }
         Poll::Ready(Ok(()))
     }

@@ -1,9 +1,12 @@
-//! Read-your-writes for acks=1 on a partition with one replica.
+//! *Early acknowledgements*: those of acks=1, which are sent before the records are committed.
+//!
+//! With several replicas, another leader may lack such records. A leader therefore acknowledges
+//! early only while it cannot have been replaced: its node has a [lease](crate::Lease), and it is
+//! not handing over. Otherwise acks=1 waits like acks=all.
 //!
 //! With one replica, Kafka's high watermark follows the log end offset, so every request that
-//! follows an acknowledgement sees its records. Here acks=1 is an *early acknowledgement*: it is
-//! sent before the fsync, and the high watermark passes only fsynced records. The producer does not
-//! wait for the disk, so the readers do.
+//! follows an acknowledgement sees its records. Here the high watermark passes only fsynced
+//! records. The producer does not wait for the disk, so the readers do.
 //!
 //! ```text
 //! producer   Produce -> ack
@@ -22,24 +25,93 @@
 use std::rc::Rc;
 
 use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{Counter, count_many};
 
+use crate::election::Handover;
+use crate::role::Replica;
 use crate::{Acks, CommitWait, Partition};
 
-impl Partition {
-    /// Notes that the records below `end_offset` are about to be acknowledged with acks=1.
+/// The early acknowledgements of a replica in a cluster.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct EarlyAcks {
+    /// Present from the start of a handover to the end of its leader epoch.
+    pub(crate) handover: Option<Handover>,
+    /// The offset below which this node may have acknowledged records. It starts at the end of the
+    /// recovered log, because what an earlier process acknowledged is unknown.
+    end_offset: i64,
+}
+
+impl EarlyAcks {
+    pub(crate) fn new(recovered_end: i64) -> Self {
+        Self {
+            handover: None,
+            end_offset: recovered_end,
+        }
+    }
+}
+
+impl Replica {
+    /// Returns whether no other replica can have been elected, nor will be before the followers have
+    /// had time to fetch what is acknowledged now.
     #[inline]
-    pub(crate) fn record_early_ack(&self, end_offset: i64) {
-        if end_offset <= self.acknowledged_end()
-            || !self.is_only_replica()
-            || mutant::is_injected(Mutant::EarlyAckNotAwaited)
-        {
-            return;
+    pub(crate) fn may_ack_early(&self) -> bool {
+        let has_lease = || self.context.has_lease() || mutant::is_injected(Mutant::LeaseIgnored);
+        self.state.replicas.len() == 1 || (self.early_acks.handover.is_none() && has_lease())
+    }
+
+    /// Returns the offset that this leader's successor must reach: the end of the records that this
+    /// leader has acknowledged early, or has inherited from leaders that may have.
+    pub(crate) fn uncommitted_acks_end(&self, log_end: i64) -> i64 {
+        match &self.isr {
+            Some(isr) => self.early_acks.end_offset.max(isr.epoch_start()),
+            None if self.has_been_in_sync => log_end,
+            // The records are from before a restart, and the replica may be unable to lead at all.
+            None => 0,
+        }
+    }
+
+    /// Follows a truncation to `end`. If that `is_loss`, logs and counts the acknowledged records
+    /// that it has removed.
+    pub(crate) fn truncate_acks(&mut self, partition: &Partition, end: i64, is_loss: bool) {
+        let acknowledged_end = self.early_acks.end_offset;
+        self.early_acks.end_offset = acknowledged_end.min(end);
+        if end < acknowledged_end && is_loss {
+            count_many(
+                Counter::AcknowledgedRecordsTruncated,
+                acknowledged_end.abs_diff(end),
+            );
+            tracing::warn!(
+                partition = %partition.name(),
+                from_offset = end,
+                end_offset = acknowledged_end,
+                "truncated records that this node may have acknowledged; those with acks=1 are lost"
+            );
+        }
+    }
+}
+
+impl Partition {
+    /// Notes that the records below `end_offset` are about to be acknowledged with acks=1. Returns
+    /// false instead if they must be committed first.
+    #[inline]
+    pub(crate) fn try_ack_early(&self, end_offset: i64) -> bool {
+        if end_offset <= self.acknowledged_end() {
+            return true;
+        }
+        if let Some(mut replica) = self.replica() {
+            if !replica.may_ack_early() {
+                return false;
+            }
+            replica.early_acks.end_offset = replica.early_acks.end_offset.max(end_offset);
         }
 
-        if !self.has_early_acks() {
-            self.require_reads_from_owner();
+        if self.is_only_replica() && !mutant::is_injected(Mutant::EarlyAckNotAwaited) {
+            if !self.has_early_acks() {
+                self.require_reads_from_owner();
+            }
+            self.early_acks_end.set(end_offset);
         }
-        self.early_acks_end.set(end_offset);
+        true
     }
 
     /// Returns the offset that the high watermark must reach before a request that arrives now sees

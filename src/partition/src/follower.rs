@@ -68,7 +68,6 @@ impl Partition {
         &self,
         batch: Bytes,
         header: &BatchHeader,
-        _producer_expiration_ms: i64,
     ) -> Result<(), PartitionError> {
         self.check_follower()?;
         self.copy_batch(batch, header)

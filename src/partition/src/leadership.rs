@@ -17,9 +17,10 @@ use tailwater_metadata::cluster_request::{IsrChange, IsrMember};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, count_many};
 
+use crate::election::Handover;
 use crate::isr::Isr;
 use crate::role::isr_timeouts;
-use crate::{Partition, PartitionError};
+use crate::{Acks, Partition, PartitionError};
 
 /// The replication state of a replica in a cluster, for the admin API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,6 +91,7 @@ impl Partition {
 
         // A new leader epoch has begun. End the previous role.
         replica.isr = None;
+        replica.early_acks.handover = None;
         self.leave_journal();
         self.is_behind_bucket.set(false);
         replica.leader_high_watermark = 0;
@@ -275,13 +277,12 @@ impl Partition {
     }
 
     /// Checks the conditions in a cluster under which a leader accepts a produce request.
-    /// `needs_isr` says whether the request will wait for the in-sync replicas.
     ///
     /// # Errors
     /// Fails if the leader is isolated or handing over, if the ISR is needed and too small, or if
     /// the journal has no room.
     #[inline]
-    pub fn check_accepts_produce(&self, needs_isr: bool) -> Result<(), PartitionError> {
+    pub fn check_accepts_produce(&self, acks: Acks) -> Result<(), PartitionError> {
         // `false` says that the batch is no transaction marker, which would get extra room.
         self.check_journal_room(false)?;
 
@@ -292,14 +293,17 @@ impl Partition {
             return Ok(());
         };
 
-        // Send the client to another broker if one has probably been elected, or is about to be
-        // because this broker is shutting down.
-        let context = &replica.context;
-        let members = &replica.state.isr;
-        if context.is_isolated_from(members) || (context.is_handing_over() && members.len() > 1) {
+        // Send the client to another broker if one has probably been elected, or is about to be.
+        let handover = replica.early_acks.handover;
+        if replica.context.is_isolated_from(&replica.state.isr)
+            || handover.is_some_and(Handover::rejects_appends)
+        {
             return Err(PartitionError::WrongRole);
         }
-        if needs_isr && isr.is_below_min() {
+
+        let needs_isr =
+            || acks.needs_high_watermark() || (acks == Acks::Leader && !replica.may_ack_early());
+        if isr.is_below_min() && needs_isr() {
             Err(PartitionError::NotEnoughReplicas)
         } else {
             Ok(())

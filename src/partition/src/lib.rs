@@ -53,15 +53,18 @@ mod commit_waiters;
 mod diskless;
 mod diskless_mirror;
 mod early_acks;
+mod election;
 mod error;
 mod follower;
 mod isr;
 mod journal_marks;
 mod leadership;
+mod lease;
 mod log_config;
 mod mirror;
 mod offsets;
 mod partition;
+mod producer_budget;
 mod producer_state;
 mod quorum_loss;
 mod read;
@@ -81,17 +84,23 @@ pub use acks::Acks;
 pub use append::{AppendParams, AppendedBatch};
 pub use batch_time::BatchTime;
 pub use commit_wait::{CommitWait, FollowerAck};
+pub use election::ReportProgress;
 pub use error::{PartitionError, ProducerError};
 pub use follower::Truncation;
 pub use journal_marks::{MarkQueue, MarkStore};
 pub use leadership::ReplicationStats;
+pub use lease::Lease;
 pub use log_config::log_config;
 pub use offsets::{OffsetFound, OffsetSpec};
 pub use partition::{
     HighWatermark, LastStableOffset, MoveBlocker, MovedPartition, Partition, PartitionStats,
 };
-pub use producer_state::{ActiveProducer, ProducerOwner, TxnVerification, VerificationGuard};
+pub use producer_budget::ProducerBudget;
+pub use producer_state::{
+    ActiveProducer, ProducerOwner, ProducerUsage, TxnVerification, VerificationGuard,
+};
 pub use read::{FetchPosition, FetchStart, Isolation, PartitionOffsets, ReadRange, Records};
+pub use recent_max::RecentMax;
 pub use remote::{
     FollowerTiering, LeaderTiering, RemoteStats, TieringError, batches_differ, take_over,
 };

@@ -20,8 +20,8 @@
 
 mod moving;
 
-use std::cell::{Cell, Ref, RefCell, RefMut};
-use std::collections::{BTreeMap, VecDeque};
+use std::cell::{Cell, OnceCell, Ref, RefCell, RefMut};
+use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
@@ -29,12 +29,16 @@ use bytes::Bytes;
 use tailwater_metadata::{PartitionState, Topic};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, ReadyMarker, count};
-use tailwater_storage::{Log, LogConfig, LogObserver, RecoveredProducers, TopicPartition};
+use tailwater_storage::{
+    CheckpointScope, LastBatches, Log, LogConfig, LogObserver, ProducerPieces, RecoveredProducers,
+    TopicPartition,
+};
 
 use self::moving::MoveBlockers;
 pub use self::moving::{MoveBlocker, MovedPartition};
 use crate::acks::DurabilityLevel;
 use crate::diskless::Diskless;
+use crate::producer_budget::ProducerAccount;
 use crate::producer_state::ProducerStates;
 use crate::remote::EvictionState;
 use crate::remote_read::RemoteLogSlot;
@@ -121,6 +125,8 @@ pub struct Partition {
     /// The batches above the high watermark, in offset order.
     uncommitted: RefCell<VecDeque<UncommittedBatch>>,
     producers: RefCell<ProducerStates>,
+    /// The charge for `producers` in the shard's budget.
+    pub(crate) producer_account: OnceCell<ProducerAccount>,
     /// Before a producer's first append in a transaction, the broker verifies with the coordinator
     /// that the transaction is open (KIP-890). A verification that began before this monotonic time
     /// must be repeated, because a marker from another broker may have ended the transaction since.
@@ -210,7 +216,7 @@ impl Partition {
             write_caching: Cell::new(is_write_cached(&topic)),
             topic: RefCell::new(topic),
             lifecycle: Cell::new(Lifecycle::Open),
-            role: RefCell::new(RoleState::new(role)),
+            role: RefCell::new(RoleState::new(role, log.log_end_offset().0)),
             ended_epochs: Cell::new(0),
             high_watermark: Cell::new(HighWatermark(high_watermark)),
             last_stable_offset: Cell::new(LastStableOffset(log.log_start())),
@@ -218,6 +224,7 @@ impl Partition {
             notified_log_start: Cell::new(log.log_start()),
             uncommitted: RefCell::default(),
             producers: RefCell::new(producers),
+            producer_account: OnceCell::new(),
             verifications_valid_from_ns: Cell::new(0),
             transactional_end: Cell::new(0),
             is_remote_conflicted: Cell::new(false),
@@ -286,7 +293,7 @@ impl Partition {
     /// Panics if the role is [`Role::Replica`] already, which is permanent.
     pub fn set_role(&self, role: Role) {
         assert!(self.replica().is_none(), "a replica stays in its cluster");
-        self.role.replace(RoleState::new(role));
+        self.role.replace(RoleState::new(role, self.log_end()));
         self.advance();
     }
 
@@ -343,6 +350,9 @@ impl Partition {
                     "truncated below the high watermark; committed records were lost"
                 );
             }
+
+            let is_copy = self.is_diskless() || self.topic().followed().is_some();
+            replica.truncate_acks(self, end, !is_adopting && !is_copy);
 
             // A replica's remaining records are not all committed, so keep its high watermark if
             // it lies within the new local log. Anything below that log is remote or deleted.
@@ -753,6 +763,7 @@ impl Partition {
         let stable_end = self.producers().advance_stable_end(high_watermark);
         self.last_stable_offset
             .set(LastStableOffset(stable_end.max(log_start)));
+        self.account_producers();
 
         // Count the newly visible bytes. The sizes of recovered batches are unknown, so any advance
         // counts as at least one byte, which wakes delayed fetches.
@@ -825,12 +836,26 @@ impl LogObserver for Observer {
     fn producer_snapshot(&self) -> Bytes {
         let partition = self.0.upgrade();
         partition.map_or_else(Bytes::new, |partition| {
-            partition.producers.borrow().snapshot()
+            let format = partition.producer_snapshot_format();
+            partition.producers().snapshot(format)
         })
     }
 
-    fn last_batches(&self) -> Option<BTreeMap<i64, i64>> {
-        Some(self.0.upgrade()?.producers.borrow().last_batches())
+    fn producer_pieces(&self, scope: CheckpointScope) -> Option<ProducerPieces> {
+        let partition = self.0.upgrade()?;
+        let format = partition.producer_snapshot_format();
+        let pieces = partition.producers().checkpoint(scope, format);
+        partition.account_producers();
+        pieces
+    }
+
+    fn prepare_checkpoint(&self) -> usize {
+        let partition = self.0.upgrade();
+        partition.map_or(0, |partition| partition.producers().write_back())
+    }
+
+    fn last_batches(&self) -> Option<LastBatches> {
+        Some(self.0.upgrade()?.producers().last_batches())
     }
 
     /// Returns the last stable offset, or 0 once the partition is dropped, which stops compaction.

@@ -1,6 +1,6 @@
 //! The maximum of recent durations, in constant space.
 //!
-//! The leader uses it to adapt its timeouts to recent stalls of followers and to large batches.
+//! A node uses it to adapt its timeouts to recent stalls, pauses and large batches.
 //! Only two samples are kept: the largest, and the largest since then. For example, after 900 ms at
 //! second 0 and 200 ms at second 10, the maximum is 900 ms until second 30, then 200 ms until
 //! second 40, and then zero.
@@ -18,7 +18,7 @@ struct Sample {
 
 /// The largest of the recent samples.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct RecentMax {
+pub struct RecentMax {
     largest: Sample,
     /// The maximum of the samples after `largest`, which replaces it when it expires.
     later: Sample,
@@ -26,7 +26,8 @@ pub(crate) struct RecentMax {
 
 impl RecentMax {
     /// Adds a sample.
-    pub(crate) fn with(mut self, value: Duration, now: Duration) -> Self {
+    #[must_use]
+    pub fn with(mut self, value: Duration, now: Duration) -> Self {
         if self.largest.expires_at <= now {
             self.largest = std::mem::take(&mut self.later);
         }
@@ -43,7 +44,7 @@ impl RecentMax {
     }
 
     /// Returns the largest sample that has not expired, or zero.
-    pub(crate) fn max_at(&self, now: Duration) -> Duration {
+    pub fn max_at(&self, now: Duration) -> Duration {
         if now < self.largest.expires_at {
             self.largest.value
         } else if now < self.later.expires_at {

@@ -10,7 +10,7 @@
 //! after `replica.stall.time.max.ms`, the *stall limit*, which is separate from Kafka's
 //! `replica.lag.time.max.ms`.
 
-use std::cell::{Cell, Ref, RefCell};
+use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -21,6 +21,7 @@ use tailwater_shards::sync::Notify;
 use tailwater_shards::{Instant, now, poll_began, timeout};
 use tailwater_storage::TopicPartition;
 
+use crate::Lease;
 use crate::isr::IsrTimeouts;
 use crate::recent_max::RecentMax;
 
@@ -112,7 +113,7 @@ pub struct ReplicaContext {
     /// controller is reachable.
     reachable_peers: RefCell<Option<BrokerIds>>,
     peer_status: RefCell<PeerStatus>,
-    is_handing_over: Cell<bool>,
+    lease: OnceCell<Lease>,
     /// The next ISR check of each leader that needs one, by [`Self::clock`]. Idle partitions have
     /// none.
     isr_checks: RefCell<BTreeSet<(Duration, TopicPartition)>>,
@@ -139,7 +140,7 @@ impl ReplicaContext {
             image: RefCell::new(image),
             reachable_peers: RefCell::default(),
             peer_status: RefCell::default(),
-            is_handing_over: Cell::new(false),
+            lease: OnceCell::new(),
             isr_checks: RefCell::default(),
             earlier_check: Notify::new(),
             timer_due: Cell::new(None),
@@ -191,10 +192,9 @@ impl ReplicaContext {
         lacks_leader && state.replicas.contains(&id) && !state.lost_replicas.contains(&id)
     }
 
-    /// Makes the leaders that have a successor reject produce requests from now on, for a
-    /// controlled shutdown.
-    pub fn begin_handover(&self) {
-        self.is_handing_over.set(true);
+    /// Makes early acknowledgements depend on the node's `lease`. Only the first call has an effect.
+    pub fn require_lease(&self, lease: Lease) {
+        self.lease.get_or_init(|| lease);
     }
 
     /// Waits until some partitions are due for
@@ -328,7 +328,8 @@ impl ReplicaContext {
         isr.len() > 1 && peers.as_ref().is_some_and(reaches_none)
     }
 
-    pub(crate) fn is_handing_over(&self) -> bool {
-        self.is_handing_over.get()
+    #[inline]
+    pub(crate) fn has_lease(&self) -> bool {
+        self.lease.get().is_none_or(Lease::holds)
     }
 }

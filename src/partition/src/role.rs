@@ -13,6 +13,7 @@ use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Instant, poll_began};
 
 use crate::commit_waiters::CommitWaiters;
+use crate::early_acks::EarlyAcks;
 use crate::isr::{Isr, IsrInputs, IsrTimeouts};
 use crate::{FollowerAck, Partition, ReplicaContext};
 
@@ -59,13 +60,13 @@ pub(crate) enum RoleState {
 }
 
 impl RoleState {
-    pub(crate) fn new(role: Role) -> Self {
+    pub(crate) fn new(role: Role, log_end: i64) -> Self {
         match role {
             Role::SoleLeader => Self::SoleLeader,
             Role::BucketCopy => Self::BucketCopy {
                 committed_end: i64::MAX,
             },
-            Role::Replica(context) => Self::Replica(Box::new(Replica::new(context))),
+            Role::Replica(context) => Self::Replica(Box::new(Replica::new(context, log_end))),
         }
     }
 
@@ -101,13 +102,14 @@ pub(crate) struct Replica {
     pub(crate) has_been_in_sync: bool,
     /// The time until which followers may be moving the partition between their shards.
     pub(crate) followers_move_until: Option<Instant>,
+    pub(crate) early_acks: EarlyAcks,
     /// The time of the scheduled ISR check.
     check_at: Option<Duration>,
     pub(crate) waiters: CommitWaiters,
 }
 
 impl Replica {
-    fn new(context: Rc<ReplicaContext>) -> Self {
+    fn new(context: Rc<ReplicaContext>, log_end: i64) -> Self {
         Self {
             context,
             // A placeholder without a leader. Its epoch of -1 makes any real state newer.
@@ -121,6 +123,7 @@ impl Replica {
             bucket_checked_epoch: 0,
             has_been_in_sync: false,
             followers_move_until: None,
+            early_acks: EarlyAcks::new(log_end),
             check_at: None,
             waiters: CommitWaiters::default(),
         }

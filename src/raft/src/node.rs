@@ -43,7 +43,7 @@ const LOG_BYTES_PER_SNAPSHOT: usize = 32 << 20;
 /// The interval of [`RaftNode::maintain`].
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The largest factor by which the timeouts are lengthened on a slow network. Members choose their
+/// The largest factor by which the timeouts are lengthened for delays. Members choose their
 /// factors independently. At this factor, the leader's heartbeats are still frequent enough for a
 /// member that uses the configured timeouts.
 const TIMEOUT_SCALE_MAX: u32 = 6;
@@ -162,18 +162,33 @@ impl RaftNode {
         discarded.map_err(|error| storage::to_raft_error(dir, &error))
     }
 
-    /// Lengthens the timeouts, within a limit, so that an election timeout spans two of the longest
-    /// round trips to a voter.
-    pub fn set_round_trip(&self, round_trip: Duration) {
+    /// Lengthens the timeouts, within a limit, so that an election timeout spans `delay`.
+    pub fn tolerate_delay(&self, delay: Duration) {
         let configured = self.0.config.election_timeout;
-        let scale = (1..TIMEOUT_SCALE_MAX).find(|scale| configured * *scale >= round_trip * 2);
+        let scale = (1..TIMEOUT_SCALE_MAX).find(|scale| configured * *scale >= delay);
         if Clock::set_scale(scale.unwrap_or(TIMEOUT_SCALE_MAX)) {
             tracing::info!(
-                ?round_trip,
+                ?delay,
                 election_timeout = ?Clock::scaled(configured),
-                "adapted the election timeout to the network"
+                "adapted the election timeout to the delays of the network and this node"
             );
         }
+    }
+
+    /// Returns the last time at which this member certainly led: when it sent the latest request
+    /// that a majority has acknowledged. Returns `None` if it does not lead.
+    pub fn confirmed_at(&self) -> Option<Instant> {
+        self.ready_leader_term()?;
+        self.acknowledged_at(&self.0.metrics.borrow_watched())
+    }
+
+    fn acknowledged_at(&self, metrics: &Metrics) -> Option<Instant> {
+        let voter_sets = metrics.membership_config.get_joint_config();
+        if voter_sets.iter().flatten().all(|id| *id == self.id()) {
+            return Some(tailwater_shards::now());
+        }
+        let acknowledged_at = metrics.last_quorum_acked;
+        acknowledged_at.map(|at| Instant::from(at.into_inner()))
     }
 
     /// Returns this member's identity.
@@ -528,13 +543,8 @@ impl RaftNode {
         let term = metrics.current_term;
 
         // The leader must be in recent contact with a majority.
-        let voter_sets = metrics.membership_config.get_joint_config();
-        let is_only_voter = voter_sets.iter().flatten().all(|id| *id == self.id());
-        let acknowledged_at = metrics
-            .last_quorum_acked
-            .map(|at| Instant::from(at.into_inner()));
-        let has_lease =
-            is_only_voter || acknowledged_at.is_some_and(|at| at.elapsed() < self.lease());
+        let acknowledged_at = self.acknowledged_at(metrics);
+        let has_lease = acknowledged_at.is_some_and(|at| at.elapsed() < self.lease());
 
         // To become ready, it must also have applied its whole log. The log may hold entries whose
         // proposals failed when the lease expired, and new decisions must take those into account.

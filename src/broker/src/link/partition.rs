@@ -190,7 +190,6 @@ impl MirrorPartition {
         drop(blocked);
         self.check_at(at)?;
 
-        let expiration_ms = broker.image.borrow().settings().producer_id_expiration_ms;
         self.expect_appends(remaining_bytes);
         let traffic = Traffic {
             bytes_in: batch.len() as u64,
@@ -203,7 +202,7 @@ impl MirrorPartition {
         if self.is_diskless() && header.base_offset < at.offset {
             Box::pin(self.append_across_log_start(&batch)).await?;
         } else {
-            self.append_as_follower(batch, header, expiration_ms)?;
+            self.append_as_follower(batch, header)?;
         }
         broker.count_traffic(self.tp(), traffic);
         Ok(())

@@ -298,7 +298,7 @@ fn append_batch(
     };
 
     // Each of these errors is retriable, so the partition must expect the batch again.
-    if let Err(error) = partition.check_accepts_produce(acks.needs_high_watermark()) {
+    if let Err(error) = partition.check_accepts_produce(acks) {
         partition.expect_retry(&validated.header);
         return Err(error.into());
     }

@@ -1,5 +1,4 @@
-//! A broker's health as its heartbeats report it, its contact with other brokers, and its
-//! controlled shutdown.
+//! A broker's health as its heartbeats report it, and its contact with other brokers.
 //!
 //! A cluster node calls [`Broker::check_health`] for its heartbeats. The node is *degraded* if its
 //! disk is full or a write to its write-ahead log (WAL) hangs. The same call detects *isolation*: a
@@ -9,8 +8,6 @@
 //! [`Broker::problems`] lists the conditions that operators should see. Several concern the
 //! *bucket* (the object store) and diskless partitions. Their batches are written to the bucket
 //! through a shard's *journal*, and a new leader loads them from there in a *takeover*.
-//!
-//! [`Broker::prepare_handover`] runs before a controlled shutdown moves the leaderships away.
 
 use smallvec::SmallVec;
 use std::collections::BTreeSet;
@@ -20,20 +17,15 @@ use std::time::Duration;
 use tailwater_metadata::balancer::BalancerState;
 use tailwater_metadata::config::{BrokerProblem, BucketConflict};
 use tailwater_metadata::{BrokerIds, PartitionState};
-use tailwater_shards::{ClockState, clock_state, now, poll_began, set_clock_state, sleep};
+use tailwater_partition::Lease;
+use tailwater_shards::{ClockState, clock_state, poll_began, set_clock_state};
 
 use crate::broker::BrokerShard;
 use crate::{Broker, BrokerHealth};
 
-/// The duration of one WAL write or fsync at which the broker counts as degraded.
-const WAL_STALL_MAX: Duration = Duration::from_millis(500);
 /// The longest gap between the end of a follower's fetch and its next fetch for which the follower
 /// still counts as reachable.
 const FETCH_GAP_MAX: Duration = Duration::from_millis(500);
-/// The longest wait for followers before a controlled shutdown.
-const HANDOVER_WAIT_MAX: Duration = Duration::from_millis(100);
-/// The interval between two checks during that wait.
-const HANDOVER_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// How long a failure of the bucket counts as a problem.
 const BUCKET_FAILURE_PERIOD: Duration = Duration::from_secs(60);
 
@@ -69,15 +61,17 @@ impl Broker {
                 .bucket()
                 .is_some_and(|bucket| bucket.was_slow_within(BUCKET_FAILURE_PERIOD));
             BrokerHealth {
-                is_degraded: broker.storage.is_full()
-                    || broker.storage.wal_stall() >= WAL_STALL_MAX,
+                is_disk_full: broker.storage.is_full(),
+                wal_stall: broker.storage.wal_stall(),
                 has_bucket_errors: is_slow || broker.is_bucket_failing(),
             }
         };
 
         let results = self.inner.broadcast(check).await;
+        let stalls = results.iter().flatten().map(|health| health.wal_stall);
         BrokerHealth {
-            is_degraded: results.iter().flatten().any(|health| health.is_degraded),
+            is_disk_full: results.iter().flatten().any(|health| health.is_disk_full),
+            wal_stall: stalls.max().unwrap_or_default(),
             has_bucket_errors: results
                 .iter()
                 .flatten()
@@ -132,29 +126,12 @@ impl Broker {
             .is_quorum_down
     }
 
-    /// Prepares a controlled shutdown: stops accepting produce requests for partitions that can
-    /// move, and waits briefly for their followers to catch up.
-    pub async fn prepare_handover(&self) {
-        let prepare = async |broker: &Rc<BrokerShard>| {
-            broker.replica_manager.context.begin_handover();
-
-            let deadline = now() + HANDOVER_WAIT_MAX;
-            let mut behind = broker.partitions.borrow().all();
-            loop {
-                behind.retain(|partition| {
-                    let end = partition.log_end();
-                    let followers = partition.followers();
-                    followers
-                        .iter()
-                        .any(|follower| follower.is_in_sync && follower.end_offset < end)
-                });
-                if behind.is_empty() || now() >= deadline {
-                    return;
-                }
-                sleep(HANDOVER_CHECK_INTERVAL).await;
-            }
+    /// Makes all shards acknowledge acks=1 before the commit only while `lease` holds.
+    pub async fn require_lease(&self, lease: Lease) {
+        let require = async move |broker: &Rc<BrokerShard>| {
+            broker.replica_manager.context.require_lease(lease);
         };
-        self.inner.broadcast(prepare).await;
+        self.inner.broadcast(require).await;
     }
 }
 

@@ -7,7 +7,8 @@
 //! | `alter_partition` | sends the leaders' ISR proposals to the controller |
 //! | `lost_replicas` | reports corrupt replicas, so that they can be replaced |
 //! | `failover` | times what clients learn about a failed broker |
-//! | `health` | detects a degraded disk and the loss of contact, and prepares a controlled shutdown |
+//! | `health` | detects a degraded disk and the loss of contact |
+//! | `reports` | reports logs and resignations for elections |
 //!
 //! A standalone broker has the only replica of every partition, so it needs only `update` and
 //! `assignment`.
@@ -17,6 +18,7 @@ mod assignment;
 mod failover;
 mod health;
 mod lost_replicas;
+mod reports;
 mod update;
 
 use std::cell::RefCell;

@@ -40,9 +40,6 @@ use crate::remote::backup::format::BackupContents;
 /// bucket.
 const CONCURRENT_PARTITIONS: usize = 16;
 
-/// The `producer.id.expiration.ms` with which no producer's state expires.
-const NO_PRODUCER_EXPIRATION_MS: i64 = i64::MAX;
-
 /// A partition whose segments have been restored, and that awaits the later stages.
 struct PendingPartition {
     report: RestoredPartition,
@@ -452,12 +449,7 @@ impl PartitionRestorer {
             for batch in batches(&bytes) {
                 let batch = batch?;
                 storage.wait_for_capacity().await;
-                // The producers' state must not expire during the copy.
-                partition.append_as_follower(
-                    bytes.slice(batch.range),
-                    &batch.header,
-                    NO_PRODUCER_EXPIRATION_MS,
-                )?;
+                partition.append_as_follower(bytes.slice(batch.range), &batch.header)?;
             }
             if let Some(groups) = groups.as_deref_mut() {
                 let replayed =

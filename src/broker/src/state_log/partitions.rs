@@ -231,6 +231,8 @@ fn election_reason(
         removal_reason(old.leader, old, new, image)
     } else if maintenance().is_some_and(|value| value == "true") {
         "broker is in maintenance"
+    } else if new.preferred_leader() != Some(new.leader) {
+        "broker's disk is full or stalled"
     } else {
         "preferred leader election"
     }

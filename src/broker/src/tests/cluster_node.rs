@@ -222,9 +222,7 @@ impl ClusterNode {
         batch[12..16].copy_from_slice(&self.state.leader_epoch.to_be_bytes());
         self.with_replica(async move |partition| {
             let header = BatchHeader::parse(&batch).unwrap();
-            partition
-                .append_as_follower(batch.into(), &header, i64::MAX)
-                .unwrap();
+            partition.append_as_follower(batch.into(), &header).unwrap();
             partition.sync().await.unwrap();
         });
     }

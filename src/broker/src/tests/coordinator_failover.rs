@@ -475,9 +475,7 @@ fn marker_copied_during_verification_rejects_batch() {
             batch[12..16].copy_from_slice(&1_i32.to_be_bytes());
             let header = tailwater_record::BatchHeader::parse(&batch).unwrap();
             partition.apply_state(&state(1, REMOTE));
-            partition
-                .append_as_follower(batch.into(), &header, i64::MAX)
-                .unwrap();
+            partition.append_as_follower(batch.into(), &header).unwrap();
             partition.apply_state(&state(2, LOCAL));
         });
         node.machine.finish(producing) == code::NOT_ENOUGH_REPLICAS

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use tailwater_metadata::replica_report::{ReplicaStatus, ReportRequest};
 use tailwater_metadata::{ControllerResponse, MetadataError, MetadataRecord, error_code as code};
-use tailwater_partition::{FollowerFetch, PartitionError};
+use tailwater_partition::{FollowerFetch, Lease, PartitionError};
 use tailwater_shards::mutant::Mutant;
 use tailwater_shards::sim::work_for;
 
@@ -198,7 +199,7 @@ fn leader_without_any_contact_stops_serving_and_resumes() {
     let mut node = settled_leader();
     let check_health = |node: &mut ClusterNode, has_controller| {
         let check = async move |broker: crate::Broker| broker.check_health(has_controller).await;
-        assert!(!node.machine.on(0, check).is_degraded);
+        assert!(!node.machine.on(0, check).is_disk_full);
         let fetched = node.machine.fetch(0, fetch_request(&[("t", 0, 0)]));
         let fetch_code = fetched.partitions[0]
             .error
@@ -216,19 +217,57 @@ fn leader_without_any_contact_stops_serving_and_resumes() {
     assert_eq!(check_health(&mut node, true), code::NONE);
 }
 
+/// Asks the leader for its resignation. Returns the successors that it names, if it resigns.
+fn resign(node: &mut ClusterNode) -> Option<Vec<i32>> {
+    let image = node.machine.on(0, async |broker| broker.image());
+    let topic = image.topics().next().unwrap();
+    let request = ReportRequest {
+        topic_id: topic.id,
+        partition: 0,
+        leader_epoch: topic.state(0).unwrap().leader_epoch,
+    };
+    let report = async move |broker: crate::Broker| broker.report_replicas(vec![request]).await;
+    match node.machine.on(0, report).pop()?.status {
+        ReplicaStatus::Resigned { successors } => Some(successors.to_vec()),
+        ReplicaStatus::Leaderless(_) => panic!("the partition has a leader"),
+    }
+}
+
 #[test]
-fn handover_waits_for_followers_and_rejects_produce_if_another_can_lead() {
+fn leader_resigns_to_the_followers_that_have_its_log() {
     let mut node = settled_leader();
-    let pending = node.begin_produce(-1);
-    let handover = node
-        .machine
-        .begin(0, async |broker| broker.prepare_handover().await);
-    assert_eq!(node.produce(1), code::NOT_LEADER_OR_FOLLOWER);
-    assert!(!handover.is_done());
-    node.fetch(&[2, 3], 1);
-    node.run_for(A_MOMENT);
-    assert!(handover.is_done());
-    assert_eq!(node.finish(pending), code::NONE);
-    node.set_isr(&[1]);
     assert_eq!(node.produce(1), code::NONE);
+    assert_eq!(resign(&mut node), None);
+    assert_eq!(node.produce(1), code::NOT_LEADER_OR_FOLLOWER);
+    node.fetch(&[3], 1);
+    node.run_for(Duration::from_millis(100));
+    assert_eq!(resign(&mut node), Some(vec![3]));
+    node.fetch(&[2], 1);
+    assert_eq!(resign(&mut node), Some(vec![2, 3]));
+
+    // If no successor is elected, the leader accepts writes again, but only commits count.
+    node.run_for(Duration::from_secs(1));
+    let pending = node.begin_produce(1);
+    node.run_for(A_MOMENT);
+    assert!(!pending.is_done());
+    node.fetch(&[2, 3], 2);
+    assert_eq!(node.finish(pending), code::NONE);
+}
+
+#[test]
+fn acks_one_waits_for_the_followers_without_a_lease() {
+    let mut node = settled_leader();
+    let lease = Lease::default();
+    node.machine.on(0, async move |broker| {
+        lease.renew(tailwater_shards::now() + Duration::from_millis(500));
+        broker.require_lease(lease).await;
+    });
+    assert_eq!(node.produce(1), code::NONE);
+
+    node.run_for(Duration::from_millis(500));
+    let pending = node.begin_produce(1);
+    node.run_for(A_MOMENT);
+    assert!(!pending.is_done());
+    node.fetch(&[2, 3], 2);
+    assert_eq!(node.finish(pending), code::NONE);
 }

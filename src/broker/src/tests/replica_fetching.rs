@@ -469,9 +469,7 @@ fn follower_serves_committed_records_and_never_makes_a_consumer_reset() {
                 .leader_epoch(EPOCH)
                 .build();
             let header = BatchHeader::parse(&batch).unwrap();
-            partition
-                .append_as_follower(batch, &header, i64::MAX)
-                .unwrap();
+            partition.append_as_follower(batch, &header).unwrap();
         }
         partition.sync().await.unwrap();
         partition.follow_high_watermark(1);

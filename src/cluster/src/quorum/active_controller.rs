@@ -24,7 +24,7 @@ use tailwater_metadata::{
 use tailwater_raft::{LeaderContact, RaftError, RaftNode};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::{Notify, Semaphore};
-use tailwater_shards::{Instant, now, random_u64, spawn_blocking, timeout};
+use tailwater_shards::{Counter, Instant, count_many, now, random_u64, spawn_blocking, timeout};
 
 use super::metadata_log::{CommittedMetadata, records_entry};
 use super::transport::RefusedConnections;
@@ -40,6 +40,8 @@ const INLINE_ITEMS_MAX: usize = 64;
 const ENTRY_BYTES_TARGET: usize = 1 << 20;
 /// The limit on the records of one Raft entry, with room for their framing.
 const ENTRY_BYTES_MAX: usize = 15 << 20;
+/// The most partitions that one log line names.
+const LOGGED_PARTITIONS_MAX: usize = 20;
 
 /// Encoded records that are committed atomically.
 struct Batch {
@@ -157,6 +159,9 @@ impl ActiveController {
         let _permit = self.decision_lock.acquire(1).await;
 
         self.controller.borrow_mut().set_time(since_origin(now()));
+        self.controller
+            .borrow_mut()
+            .set_committed_version(self.committed_version.get());
         let decision = if is_large {
             // Decide on a copy of the controller, on a worker thread. If this future is dropped
             // meanwhile, the copy is discarded and the request has no effect.
@@ -177,6 +182,7 @@ impl ActiveController {
             _ => Some("the broker requested it"),
         };
         log_broker_changes(&decision.records, reason);
+        log_unconfirmed_elections(&mut self.controller.borrow_mut());
         self.budget_warning.log_for(&self.controller.borrow());
         self.enqueue(&decision.records);
         Versioned {
@@ -202,6 +208,7 @@ impl ActiveController {
         let mut controller = self.controller.borrow_mut();
         controller.set_time(since_origin(now()));
         let records = change(&mut controller);
+        log_unconfirmed_elections(&mut controller);
         self.enqueue(&records);
     }
 
@@ -316,6 +323,20 @@ impl ActiveController {
 /// Converts an instant to the controller's notion of time.
 fn since_origin(instant: Instant) -> Duration {
     instant - Instant::from_nanos(0)
+}
+
+/// Reports the elections that may have lost records, because only one copy of the log took part.
+fn log_unconfirmed_elections(controller: &mut Controller) {
+    let partitions = controller.take_unconfirmed_elections();
+    if !partitions.is_empty() {
+        count_many(Counter::UnconfirmedElections, partitions.len() as u64);
+        tracing::warn!(
+            count = partitions.len(),
+            partitions = ?&partitions[..partitions.len().min(LOGGED_PARTITIONS_MAX)],
+            "possible loss: elected restarted replicas without comparing their logs, because no \
+             other replica reported in time"
+        );
+    }
 }
 
 /// Logs the changes to brokers in `records`. `reason` is `None` for a registration. A new broker

@@ -37,6 +37,7 @@ use futures_util::future::{FutureExt, join4, select};
 use tailwater_broker::share::ShareMessageError;
 use tailwater_broker::{Broker, BrokerError};
 use tailwater_metadata::balancer::BalancerStatus;
+use tailwater_metadata::cluster_request::ADAPTED_SESSION_MAX;
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_metadata::{
     ControllerConfig, ControllerRequest, ControllerResponse, MetadataError, MetadataState,
@@ -49,6 +50,7 @@ use tailwater_shards::{Counter, Instant, count, now, random_uuid, sleep, timeout
 use uuid::Uuid;
 
 use crate::cluster_id::{StoredClusterId, kafka_format};
+use crate::delays::LocalDelays;
 use crate::error::Failure;
 use crate::rpc::{
     self, ControllerOutcome, Message, MessageError, PeerIdentity, PeerRequest, PeerResponse,
@@ -85,8 +87,8 @@ const MISMATCH_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The minimum session timeout, in network round trips. Half of it must suffice to connect,
 /// authenticate and send a heartbeat.
 const SESSION_ROUND_TRIPS: u32 = 16;
-/// The longest session timeout that a slow network can cause.
-const ADAPTED_SESSION_MAX: Duration = Duration::from_secs(10);
+/// The minimum session timeout, as a multiple of this node's longest recent delay.
+const SESSION_DELAYS: u32 = 3;
 
 /// The reason why another node's request is rejected. The message is sent to that node.
 #[derive(Debug, thiserror::Error)]
@@ -129,6 +131,11 @@ pub(crate) struct Quorum {
     last_led_at: Cell<Option<Instant>>,
     /// `broker.session.timeout.ms`.
     session_timeout_min: Duration,
+    /// See [`ClusterConfig::lease`].
+    lease: Duration,
+    /// See [`ClusterConfig::succession_time_min`].
+    succession_time_min: Duration,
+    pub(crate) delays: LocalDelays,
     /// The latest result of the peer monitor.
     pub(crate) peer_status: RefCell<PeerStatus>,
     /// The controller, while this node is the active one.
@@ -226,6 +233,9 @@ impl Quorum {
             has_peer_request: Cell::new(false),
             last_led_at: Cell::new(None),
             session_timeout_min: config.session_timeout,
+            lease: config.lease(),
+            succession_time_min: config.succession_time_min(),
+            delays: LocalDelays::default(),
             peer_status: RefCell::default(),
             active: RefCell::default(),
             refused: transport.refused,
@@ -275,10 +285,12 @@ impl Quorum {
         }
     }
 
-    /// Returns the session timeout, which is longer than configured on a slow network.
+    /// Returns the session timeout, which is longer than configured on a slow network, and after
+    /// delays of this node.
     pub(crate) fn session_timeout(&self) -> Duration {
-        let adapted = self.peer_status.borrow().round_trip * SESSION_ROUND_TRIPS;
-        adapted
+        let for_network = self.peer_status.borrow().round_trip * SESSION_ROUND_TRIPS;
+        for_network
+            .max(self.delays.longest() * SESSION_DELAYS)
             .min(ADAPTED_SESSION_MAX)
             .max(self.session_timeout_min)
     }
@@ -472,12 +484,27 @@ impl Quorum {
                     request.broker_id
                 ))))
             }
-            request => return active.handle(request).await,
+            request => return self.with_lease(active.handle(request).await),
         };
         ControllerOutcome::Done {
             response,
             metadata_version: self.metadata.version(),
         }
+    }
+
+    /// Adds the lease to a heartbeat's response. This controller may have been paused or cut off, so
+    /// the lease ends before a successor could fence the broker.
+    fn with_lease(&self, mut outcome: ControllerOutcome) -> ControllerOutcome {
+        if let ControllerOutcome::Done {
+            response: ControllerResponse::BrokerHeartbeat(Ok(response)),
+            ..
+        } = &mut outcome
+        {
+            let confirmed_at = self.raft.confirmed_at();
+            let left = confirmed_at.map(|at| self.succession_time_min.saturating_sub(at.elapsed()));
+            response.lease_ms = Some(rpc::millis(left.unwrap_or_default().min(self.lease)));
+        }
+        outcome
     }
 
     /// Runs the active controller whenever this node leads the quorum. Never returns.

@@ -177,7 +177,6 @@ impl Replica {
         let is_in_sync = followed.is_some_and(|followed| followed.is_in_sync);
         let groups_batches = !is_in_sync || is_wal_bandwidth_scarce();
 
-        let expiration_ms = broker.image().settings().producer_id_expiration_ms;
         for BatchRange { header, range } in batches {
             let batch = records.slice(range.clone());
             verify_crc(header, &batch).await?;
@@ -203,8 +202,7 @@ impl Replica {
             if groups_batches {
                 self.partition.expect_appends(records.len() - range.start);
             }
-            self.partition
-                .append_as_follower(batch, header, expiration_ms)?;
+            self.partition.append_as_follower(batch, header)?;
             count_many(Counter::ReplicationBytesIn, range.len() as u64);
             broker.count_follower_append(self.partition.tp(), range.len());
 

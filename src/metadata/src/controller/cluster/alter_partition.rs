@@ -35,9 +35,9 @@ impl Controller {
         Ok(results)
     }
 
-    /// Applies one proposal, and returns the partition's new state. That state has a different
-    /// leader if the change completes a reassignment, or if it lets a leader that is degraded or in
-    /// maintenance hand over.
+    /// Applies one proposal, and returns the partition's new state. That state begins a handover if
+    /// the change completes a reassignment, or if it gives a successor to a leader that is degraded
+    /// or in maintenance.
     fn alter_isr(
         &self,
         leader: i32,
@@ -96,7 +96,8 @@ impl Controller {
                 || (is_member && epoch == -1)
                 || mutant::is_injected(Mutant::StaleBrokerEpochJoinsIsr);
             let may_join = |health| health != Health::Degraded || is_member || is_below_min;
-            is_current && brokers.health(id).is_some_and(may_join)
+            // A leader that is shutting down stays in the ISR until it has handed over.
+            is_current && (id == state.leader || brokers.health(id).is_some_and(may_join))
         })
     }
 

@@ -2,11 +2,13 @@
 //! [`ActiveBrokers`] for each decision, from the registrations and the last heartbeats, and
 //! elections choose from it.
 
+use std::time::Duration;
+
 use rpds::RedBlackTreeMapSync;
 
 use super::diskless::DisklessPlacer;
 use super::sessions::Sessions;
-use crate::{BrokerRegistration, MetadataImage};
+use crate::{BrokerRegistration, METADATA_FORMAT_FEATURE, MetadataImage, SECOND_LEVEL};
 
 /// The condition of an active broker, from best to worst. Elections prefer the lowest value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,6 +28,12 @@ pub(super) struct ActiveBrokers {
     registered: RedBlackTreeMapSync<i32, BrokerRegistration>,
     /// The brokers that get no new replicas.
     cordoned: Vec<i32>,
+    /// The brokers that send heartbeats and are not shutting down, even if they are still fenced.
+    live: Vec<i32>,
+    /// See [`Self::can_report`].
+    pub(super) can_report: bool,
+    /// The time of the decision.
+    pub(super) now: Duration,
     /// Chooses brokers for diskless partitions, which any broker can lead because their records are
     /// in object storage. It counts its choices for as long as this value lives.
     pub(super) diskless: DisklessPlacer,
@@ -49,7 +57,12 @@ impl ActiveBrokers {
 
         let active = cluster.brokers().filter(|broker| broker.is_active());
         let ids: Vec<i32> = active.map(|broker| broker.identity.id).collect();
+        let staying = cluster.brokers().filter(|broker| !broker.is_shutting_down);
+        let staying = staying.map(|broker| broker.identity.id);
         Self {
+            live: staying.filter(|id| sessions.is_live(*id)).collect(),
+            can_report: Self::can_report(image),
+            now: sessions.now(),
             cordoned: ids
                 .iter()
                 .copied()
@@ -59,6 +72,28 @@ impl ActiveBrokers {
             registered: cluster.brokers.clone(),
             diskless: DisklessPlacer::new(image, sessions),
         }
+    }
+
+    /// Returns whether all brokers can send [reports](crate::replica_report). While one runs release
+    /// 0.1.0, elections wait for none.
+    pub(super) fn can_report(image: &MetadataImage) -> bool {
+        let cluster = image.cluster();
+        let mut brokers = cluster.into_iter().flat_map(|cluster| cluster.brokers());
+        brokers.all(|broker| {
+            broker
+                .identity
+                .supports(METADATA_FORMAT_FEATURE, SECOND_LEVEL)
+        })
+    }
+
+    pub(super) fn is_live(&self, id: i32) -> bool {
+        self.live.contains(&id)
+    }
+
+    /// Returns whether a broker is active or shutting down, and so may be acknowledging records.
+    pub(super) fn is_unfenced(&self, id: i32) -> bool {
+        let broker = self.registered.get(&id);
+        broker.is_some_and(|broker| !broker.is_fenced)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (i32, Health)> {

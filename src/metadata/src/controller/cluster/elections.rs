@@ -12,6 +12,7 @@ use tailwater_group::TopicIdPartition;
 
 use super::brokers::ActiveBrokers;
 use super::partition_change::{Election, PartitionChange};
+use super::reports::Reports;
 use super::{PendingStates, Records};
 use crate::cluster_request::ElectLeadersRequest;
 use crate::request::ItemResults;
@@ -75,9 +76,13 @@ impl PreferredLeaderSchedule {
         now: Duration,
     ) {
         for (index, state) in states {
-            let was_waiting = topic.state(*index).is_some_and(awaits_preferred_leader);
+            let old = topic.state(*index);
+            let was_waiting = old.is_some_and(awaits_preferred_leader);
             let is_waiting = awaits_preferred_leader(state);
-            if is_waiting && !was_waiting {
+            // A handover can end without reaching the preferred replica.
+            let has_handed_over =
+                old.is_some_and(|old| old.is_handing_over) && !state.is_handing_over;
+            if is_waiting && (!was_waiting || has_handed_over) {
                 self.insert(TopicIdPartition::new(topic.id, *index), now);
             } else if was_waiting && !is_waiting {
                 self.due
@@ -131,8 +136,14 @@ impl Controller {
         } in round
         {
             if let Some(topic) = self.state.image().topic_by_id(id)
-                && elect(topic, index, Election::Preferred, &brokers, &mut pending)
-                    == Err(MetadataError::PreferredLeaderNotAvailable)
+                && elect(
+                    topic,
+                    index,
+                    Election::Preferred,
+                    &brokers,
+                    &self.control().reports,
+                    &mut pending,
+                ) == Err(MetadataError::PreferredLeaderNotAvailable)
             {
                 // The preferred replica is degraded or in maintenance, so try again later. A
                 // diskless partition whose broker is down is scheduled when that broker returns.
@@ -164,7 +175,8 @@ impl Controller {
         }
     }
 
-    /// Handles ElectLeaders. Returns one result for each partition.
+    /// Handles ElectLeaders. Returns one result for each partition. A success can also mean that
+    /// the partition has begun to [hand over](PartitionState::is_handing_over).
     pub(in crate::controller) fn elect_leaders(
         &mut self,
         request: ElectLeadersRequest,
@@ -187,7 +199,14 @@ impl Controller {
         for (name, index) in partitions {
             let result = self.topic_with_partition(&name, index).and_then(|topic| {
                 let brokers = brokers.as_ref().ok_or(MetadataError::ElectionNotNeeded)?;
-                elect(topic, index, election, brokers, &mut pending)
+                elect(
+                    topic,
+                    index,
+                    election,
+                    brokers,
+                    &self.control().reports,
+                    &mut pending,
+                )
             });
             results.push(((name, index), result));
         }
@@ -235,6 +254,7 @@ fn elect(
     index: i32,
     election: Election,
     brokers: &ActiveBrokers,
+    reports: &Reports,
     pending: &mut PendingStates,
 ) -> Result<(), MetadataError> {
     let state = pending.get(topic, index)?;
@@ -244,7 +264,13 @@ fn elect(
 
     let mut change = PartitionChange::new(state, &topic.config, brokers);
     change.election = election;
-    let elected = change.build().filter(|new| !is_needed(election, new));
+    change.round = reports.round(TopicIdPartition::new(topic.id, index));
+    let changed = change.build();
+    if changed.is_none() && state.is_handing_over {
+        return Ok(());
+    }
+
+    let elected = changed.filter(|new| new.is_handing_over || !is_needed(election, new));
     let new = elected.ok_or(match election {
         Election::Preferred => MetadataError::PreferredLeaderNotAvailable,
         Election::IfNeeded | Election::Unclean => MetadataError::EligibleLeadersNotAvailable,

@@ -7,7 +7,8 @@
 //! epochs. See [`partition_change`] for those rules and an example.
 //!
 //! Invariants of every partition:
-//! - The leader is in the ISR (the in-sync replicas), and every ISR member is an active broker.
+//! - The leader is in the ISR (the in-sync replicas). Every ISR member is an active broker, except
+//!   for a leader that is handing over because it is shutting down.
 //! - Every member of the ISR and the ELR (the eligible leader replicas, KIP-966) has all committed
 //!   records. The ELR is therefore empty unless the ISR is below its minimum size, where the high
 //!   watermark does not advance.
@@ -25,6 +26,8 @@ mod placement;
 mod reassignment;
 mod reconcile;
 mod registration;
+mod report_round;
+mod reports;
 mod sessions;
 #[cfg(test)]
 mod tests;
@@ -32,12 +35,14 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use tailwater_group::TopicIdPartition;
 use uuid::Uuid;
 
 use self::brokers::ActiveBrokers;
 use self::elections::PreferredLeaderSchedule;
 use self::partition_change::PartitionChange;
 use self::reconcile::LastPass;
+use self::reports::Reports;
 use self::sessions::Sessions;
 use super::{Controller, Decision, REQUEST_PARTITIONS_MAX};
 use crate::{
@@ -68,6 +73,9 @@ pub(super) struct ClusterControl {
     sessions: Sessions,
     schedule: PreferredLeaderSchedule,
     last_pass: LastPass,
+    reports: Reports,
+    /// See [`Controller::set_committed_version`].
+    committed_version: u64,
 }
 
 /// The records of a decision, which have already been applied.
@@ -112,14 +120,20 @@ impl Controller {
             .cluster()
             .into_iter()
             .flat_map(|cluster| cluster.brokers());
-        for broker in brokers.filter(|broker| !broker.is_fenced) {
-            sessions.renew(broker.identity.id);
+        for broker in brokers {
+            if broker.is_fenced {
+                sessions.record_fencing(broker.identity.id, image.version());
+            } else {
+                sessions.renew(broker.identity.id);
+            }
         }
 
         let control = ClusterControl {
             sessions,
             schedule: PreferredLeaderSchedule::new(image, now),
             last_pass: LastPass::default(),
+            reports: Reports::new(image),
+            committed_version: u64::MAX,
         };
 
         let node_id = image
@@ -141,20 +155,27 @@ impl Controller {
         self.control_mut().sessions.set_time(now);
     }
 
+    /// Sets the version up to which the records are committed. Without this call, all count as
+    /// committed.
+    pub fn set_committed_version(&mut self, version: u64) {
+        self.control_mut().committed_version = version;
+    }
+
     /// Replaces [`ControllerConfig::session_timeout`], also for the current sessions.
     pub fn set_session_timeout(&mut self, timeout: Duration) {
         self.control_mut().sessions.timeout = timeout;
     }
 
     /// Does the periodic work: fences brokers whose session has expired, moves partitions off
-    /// brokers that cannot serve them, and returns leadership to preferred replicas. Call it every
-    /// few tens of milliseconds.
+    /// brokers that cannot serve them, ends the waits for reports, and returns leadership to
+    /// preferred replicas. Call it every few tens of milliseconds.
     pub fn tick(&mut self) -> Vec<MetadataRecord> {
         let mut records = Vec::new();
         while let Some(broker_id) = self.control().sessions.oldest_expired() {
             records.append(&mut self.end_session(broker_id));
         }
         self.reconcile(&mut records);
+        self.elect_overdue_leaders(&mut records);
         self.elect_due_preferred_leaders(&mut records);
         records
     }
@@ -258,6 +279,8 @@ impl Controller {
                     continue;
                 }
                 let mut change = PartitionChange::new(state, &topic.config, &brokers);
+                let partition = TopicIdPartition::new(topic.id, index);
+                change.round = self.control().reports.round(partition);
                 edit(&mut change);
                 if let Some(new) = change.build() {
                     states.push((index, new));
@@ -287,7 +310,7 @@ impl Controller {
     }
 
     /// Records new states for some partitions of `topic`, which must still have the old states, and
-    /// updates the schedule of preferred leader elections.
+    /// updates the schedule of preferred leader elections and the requests for reports.
     fn write_states(
         &mut self,
         topic: &Topic,
@@ -318,12 +341,16 @@ impl Controller {
             let states = states.to_vec();
             self.write(MetadataRecord::SetPartitionStates { id, states }, records);
         }
+
+        let version = self.state.version();
+        self.control_mut().reports.update(topic, &states, version);
     }
 
     /// Cancels the scheduled elections of a deleted topic. Does nothing on a standalone broker.
     pub(super) fn cancel_elections(&mut self, topic: &Topic) {
         if let Some(control) = &mut self.control {
             control.schedule.remove(topic);
+            control.reports.remove_topic(topic);
         }
     }
 

@@ -11,7 +11,11 @@
 //! 3. The last known leader.
 //!
 //! If that set has no active broker, the partition has no leader, unless an unclean election is
-//! allowed.
+//! allowed. A leader from outside the ISR is chosen by [comparing logs](super::report_round).
+//!
+//! A leader that is not fenced has acknowledged records with acks=1 that no follower has yet. If
+//! the rules replace such a leader, it stays, and the partition is marked as *handing over*. The
+//! rules are applied again when the leader [resigns](PartitionChange::resign).
 //!
 //! # Example
 //!
@@ -36,6 +40,7 @@ use tailwater_mutant::{self as mutant, Mutant};
 
 use super::brokers::{ActiveBrokers, Health};
 use super::diskless_return;
+use super::report_round::{self, ReportRound};
 use crate::config::TopicConfig;
 use crate::{BrokerIds, LogReset, NO_LEADER, PartitionState};
 
@@ -67,6 +72,12 @@ pub(super) struct PartitionChange<'a> {
     pub(super) must_raise_leader_epoch: bool,
     /// A broker that may lack committed records, and so cannot be in the ELR.
     incomplete: Option<i32>,
+    /// The logs that the replicas have reported since the partition lost its leader.
+    pub(super) round: Option<&'a ReportRound>,
+    /// If the leader has resigned, the followers that have all the records that it acknowledged.
+    successors: Option<&'a [i32]>,
+    /// Whether the leader must remain the leader, a replica and a member of the ISR.
+    keeps_leader: bool,
 }
 
 /// Returns the members of `ids` that are not in `excluded`.
@@ -102,6 +113,22 @@ impl<'a> PartitionChange<'a> {
             must_raise_epoch: false,
             must_raise_leader_epoch: false,
             incomplete: None,
+            round: None,
+            successors: None,
+            keeps_leader: false,
+        }
+    }
+
+    /// Lets one of `successors` replace the leader, which has resigned.
+    pub(super) fn resign(&mut self, successors: &'a [i32]) {
+        self.successors = Some(successors);
+
+        // A leader that could stay is handing over to the preferred replica.
+        let leader = self.old.leader;
+        if self.brokers.health(leader) == Some(Health::Healthy)
+            && !self.old.removing_replicas.contains(&leader)
+        {
+            self.election = Election::Preferred;
         }
     }
 
@@ -149,7 +176,7 @@ impl<'a> PartitionChange<'a> {
         let leader = if self.config.is_diskless {
             diskless_return::place(&mut self.draft, self.election, brokers, rack)
         } else {
-            self.elect()
+            self.elect_or_hand_over()
         };
 
         // Set the leader, and clear the fields that no longer apply.
@@ -183,20 +210,125 @@ impl<'a> PartitionChange<'a> {
         Some(new)
     }
 
+    /// Updates the replica lists, and returns the leader. If the rules replace a leader that has yet
+    /// to resign, applies them again without replacing it.
+    fn elect_or_hand_over(&mut self) -> Option<i32> {
+        let current = self.old.leader;
+        let edited = self.draft.clone();
+        let leader = self.elect();
+
+        if leader.is_some_and(|id| id != current && self.needs_resignation_for(id)) {
+            self.draft = edited;
+            self.keep_leader();
+            self.draft.is_handing_over = true;
+            return self.elect();
+        }
+
+        // A leader that has resigned makes acks=1 wait for the rest of its epoch, so start another
+        // epoch even if the leader stays.
+        let has_ended = leader != Some(current) || self.successors.is_some();
+        if self.draft.is_handing_over && has_ended {
+            self.draft.is_handing_over = false;
+            self.must_raise_leader_epoch = true;
+        }
+        leader
+    }
+
+    /// Returns whether electing `successor` now could lose records that the leader has acknowledged
+    /// and could still pass on.
+    fn needs_resignation_for(&self, successor: i32) -> bool {
+        let current = self.old.leader;
+        self.brokers.can_report
+            && self.brokers.is_unfenced(current)
+            && self.incomplete != Some(current)
+            && self.old.isr.contains(&successor)
+            && !self.is_successor(successor)
+    }
+
+    fn is_successor(&self, id: i32) -> bool {
+        self.successors.is_some_and(|ids| ids.contains(&id))
+    }
+
+    /// Undoes the caller's removal of the leader from the ISR, and postpones its removal from the
+    /// replicas.
+    fn keep_leader(&mut self) {
+        self.keeps_leader = true;
+        let leader = self.old.leader;
+        let state = &mut self.draft;
+        if !state.replicas.contains(&leader) {
+            state.replicas.push(leader);
+            state.removing_replicas.push(leader);
+        }
+        if !state.isr.contains(&leader) {
+            state.isr.insert(0, leader);
+        }
+    }
+
     /// Updates the replica lists, and returns the leader.
     fn elect(&mut self) -> Option<i32> {
+        // Only the leader of a handover can be in the ISR while it is shutting down.
+        let current = self.old.leader;
+        if !self.keeps_leader && self.brokers.health(current).is_none() {
+            self.remove_from_isr(current);
+        }
+
         self.complete_reassignment();
         self.remove_degraded();
         self.update_elr();
         self.update_last_known_leader();
+        if self.keeps_leader {
+            return Some(current);
+        }
 
-        let leader = self.clean_leader().or_else(|| self.unclean_leader());
+        let leader = if self.needs_reports() {
+            self.leader_by_reports()
+        } else {
+            self.clean_leader().or_else(|| self.unclean_leader())
+        };
         if let Some(leader) = leader
             && !self.draft.isr.contains(&leader)
         {
             self.restart_isr(leader);
         }
         leader
+    }
+
+    /// Returns whether the election must compare the replicas' logs.
+    fn needs_reports(&self) -> bool {
+        self.draft.isr.is_empty()
+            && self.brokers.can_report
+            && report_round::candidates(&self.draft).len() > 1
+            && !mutant::is_injected(Mutant::ElectionIgnoresLogs)
+    }
+
+    /// Chooses the leader of a partition whose ISR is empty, unless more reports are awaited.
+    fn leader_by_reports(&mut self) -> Option<i32> {
+        let state = &self.draft;
+        let no_reports = ReportRound::default();
+        let round = self.round.unwrap_or(&no_reports);
+
+        // An operator's unclean election waits for nothing, and an automatic one waits only for the
+        // replicas that are running.
+        let is_complete = round.has_heard_live_replicas(state, self.brokers)
+            && (self.allows_unclean() || round.has_enough_copies(state, self.brokers));
+        if !is_complete && self.election != Election::Unclean {
+            return None;
+        }
+
+        let mut active = self.replicas_by_rack();
+        active.retain(|id| self.brokers.health(*id).is_some());
+        active.sort_by_key(|id| self.brokers.health(*id));
+        let Some(winner) = round.winner(state, &active) else {
+            let may_guess = self.allows_unclean();
+            let guess = self.clean_leader().filter(|_| may_guess);
+            return guess.or_else(|| self.unclean_leader());
+        };
+
+        // A log that contains an ELR member's log has all committed records too.
+        if !state.elr.is_empty() && !state.elr.contains(&winner) {
+            self.draft.elr.push(winner);
+        }
+        Some(winner)
     }
 
     fn min_isr(&self) -> usize {
@@ -208,6 +340,7 @@ impl<'a> PartitionChange<'a> {
     /// Completes a reassignment once the added replicas are in sync, and enough complete replicas
     /// remain.
     fn complete_reassignment(&mut self) {
+        let leader = self.old.leader;
         let state = &mut self.draft;
 
         // After a recovery, each restored replica is complete as soon as it is in the ISR, without
@@ -215,14 +348,17 @@ impl<'a> PartitionChange<'a> {
         if is_recovering(state) {
             state.adding_replicas = without(&state.adding_replicas, &state.isr);
         }
-        if !state.is_reassigning() {
+        let removes_leader = state.removing_replicas.contains(&leader);
+        if !state.is_reassigning() || (removes_leader && self.keeps_leader) {
             return;
         }
 
         // Work out the replicas and the ISR as they would be after completion.
         let replicas = without(&state.replicas, &state.removing_replicas);
         let isr = without(&state.isr, &state.removing_replicas);
-        let required = if state.adding_replicas.len() < state.removing_replicas.len() {
+        let awaited_handover = removes_leader && state.is_handing_over;
+        let is_shrinking = state.adding_replicas.len() < state.removing_replicas.len();
+        let required = if is_shrinking && !awaited_handover {
             // As in Kafka, a lower replication factor waits for all remaining replicas.
             replicas.len()
         } else {
@@ -243,8 +379,10 @@ impl<'a> PartitionChange<'a> {
     /// is at its minimum size, and removes nobody if all members are degraded.
     fn remove_degraded(&mut self) {
         let is_degraded = |id: &i32| self.brokers.health(*id) == Some(Health::Degraded);
+        let may_leave =
+            |id: &i32| is_degraded(id) && !(self.keeps_leader && *id == self.old.leader);
         while self.draft.isr.len() > self.min_isr()
-            && let Some(index) = self.draft.isr.iter().position(is_degraded)
+            && let Some(index) = self.draft.isr.iter().position(may_leave)
             && !self.draft.isr.iter().all(is_degraded)
         {
             self.draft.isr.remove(index);
@@ -297,12 +435,11 @@ impl<'a> PartitionChange<'a> {
             &last_known
         };
 
-        // Find the healthiest candidate. Ties go by replica order, in which `leader.rack` comes
-        // first unless the preferred replica is being asked for.
-        let mut replicas = state.replicas.clone();
+        // Find the healthiest candidate. Among equals, a resigned leader's successors come first,
+        // unless the preferred replica is being asked for.
+        let mut replicas = self.replicas_by_rack();
         if self.election != Election::Preferred {
-            let rack = self.config.leader_rack.as_deref();
-            replicas.sort_by_key(|id| !self.brokers.is_in_rack(*id, rack));
+            replicas.sort_by_key(|id| !self.is_successor(*id));
         }
         let best = self
             .brokers
@@ -328,14 +465,27 @@ impl<'a> PartitionChange<'a> {
         Some(if hands_over { best } else { current })
     }
 
-    /// Chooses any active replica if an unclean election is allowed, preferring the replicas that
-    /// still have a log.
-    fn unclean_leader(&self) -> Option<i32> {
+    /// Returns the replicas in their order, except that those in `leader.rack` come first unless the
+    /// preferred replica is being asked for.
+    fn replicas_by_rack(&self) -> BrokerIds {
+        let mut replicas = self.draft.replicas.clone();
+        if self.election != Election::Preferred {
+            let rack = self.config.leader_rack.as_deref();
+            replicas.sort_by_key(|id| !self.brokers.is_in_rack(*id, rack));
+        }
+        replicas
+    }
+
+    fn allows_unclean(&self) -> bool {
         // The mutant is a deliberate bug, which only the simulator's self-test enables.
-        let is_allowed = self.election == Election::Unclean
+        self.election == Election::Unclean
             || self.config.unclean_leader_election
-            || mutant::is_injected(Mutant::ElectedOutsideIsrAndElr);
-        if !is_allowed {
+            || mutant::is_injected(Mutant::ElectedOutsideIsrAndElr)
+    }
+
+    /// Chooses any active replica if an unclean election is allowed, preferring the longest log.
+    fn unclean_leader(&self) -> Option<i32> {
+        if !self.allows_unclean() {
             return None;
         }
 
@@ -345,8 +495,13 @@ impl<'a> PartitionChange<'a> {
         let state = &self.draft;
         let is_candidate =
             |id: &i32| self.election == Election::Unclean || !state.is_balancing_to(*id);
-        let intact = without(&state.replicas, &state.lost_replicas);
-        if let Some(best) = self.brokers.best(intact.into_iter().filter(is_candidate)) {
+        let mut intact = without(&state.replicas, &state.lost_replicas);
+        intact.retain(|id| is_candidate(id) && self.brokers.health(*id).is_some());
+        intact.sort_by_key(|id| self.brokers.health(*id));
+        let longest = self
+            .round
+            .and_then(|round| round.longest(intact.iter().copied()));
+        if let Some(best) = longest.map(|(id, _)| id).or(intact.first().copied()) {
             return Some(best);
         }
 

@@ -93,9 +93,13 @@ impl Controller {
             is_unfit_bucket_reader: false,
         };
         self.write(MetadataRecord::SetBroker(registration), records);
-        let sessions = &mut self.control_mut().sessions;
-        sessions.remove(id);
-        sessions.renew(id);
+        let image = self.state.image().clone();
+        let control = self.control_mut();
+        control.sessions.remove(id);
+        control.sessions.renew(id);
+        control
+            .reports
+            .forget_broker(id, &image, control.sessions.now());
 
         if is_lost {
             self.remove_lost_broker(id, records);
@@ -225,8 +229,8 @@ impl Controller {
         }
     }
 
-    /// Renews a broker's session, and acts on what the heartbeat reports: a shutdown, readiness or
-    /// a change of health.
+    /// Renews a broker's session, and acts on what the heartbeat reports: its replicas, a shutdown,
+    /// readiness or a change of health.
     pub(in crate::controller) fn handle_heartbeat(
         &mut self,
         request: &BrokerHeartbeatRequest,
@@ -234,18 +238,25 @@ impl Controller {
     ) -> Result<BrokerHeartbeatResponse, MetadataError> {
         let id = request.broker_id;
         let broker = self.check_broker_epoch(id, request.broker_epoch)?.clone();
-        let session = self.control_mut().sessions.renew(id);
+        let is_handing_over = self.is_handing_over(id);
+        let control = self.control_mut();
+        let was_degraded = control.sessions.is_degraded(id);
+        control.sessions.record_delays(request, is_handing_over);
+        let session = control.sessions.renew(id);
         session.metadata_version = request.metadata_version;
         session.awaits_bucket = request.awaits_bucket;
         session.vouched_generation = request.vouched_generation;
-        let was_degraded = std::mem::replace(&mut session.is_degraded, request.is_degraded);
         let old_access = std::mem::replace(&mut session.bucket, request.bucket);
+
+        self.handle_reports(id, &request.reports, records);
 
         let mut should_shut_down = false;
         if request.wants_shutdown || broker.is_shutting_down {
             should_shut_down = self.continue_shutdown(broker, records);
         } else if broker.is_fenced {
-            let is_caught_up = request.metadata_version > broker.epoch.cast_unsigned();
+            // An unfenced broker gets a lease, so it must know which leaderships it has lost.
+            let is_caught_up = request.metadata_version > broker.epoch.cast_unsigned()
+                && self.control().sessions.knows_of_fencing(id);
             // A broker that keeps failing stays fenced for a while, unless a partition needs it.
             let is_delayed = || self.control().sessions.is_flapping(id) && !self.is_needed(id);
             if request.is_ready && is_caught_up && !is_delayed() {
@@ -254,7 +265,7 @@ impl Controller {
         }
 
         // The next tick would do this too, but writes may be failing until then.
-        if was_degraded != request.is_degraded || old_access != request.bucket {
+        if was_degraded != self.control().sessions.is_degraded(id) || old_access != request.bucket {
             self.reconcile(records);
         }
 
@@ -268,6 +279,8 @@ impl Controller {
         Ok(BrokerHeartbeatResponse {
             vouched_generation,
             is_fenced: self.broker(id).is_none_or(|broker| broker.is_fenced),
+            lease_ms: None,
+            report_requests: self.report_requests(id),
             should_shut_down,
             should_probe_bucket: self.control().sessions.has_bucket_outage(),
         })
@@ -313,9 +326,12 @@ impl Controller {
             self.remove_from_isrs(id, records);
         }
 
-        // Wait until all unfenced brokers know the new leaders, so that none still directs clients
-        // to this broker.
+        // Wait for the handovers, and then until all unfenced brokers know the new leaders, so that
+        // none still directs clients to this broker.
         if !broker.is_fenced {
+            if self.is_handing_over(id) {
+                return false;
+            }
             let unfenced = self.brokers().filter(|broker| !broker.is_fenced);
             let observers: Vec<i32> = unfenced.map(|broker| broker.identity.id).collect();
             let version = self.state.version();
@@ -335,6 +351,9 @@ impl Controller {
         broker.is_fenced = true;
         self.write(MetadataRecord::SetBroker(broker), records);
         self.remove_from_isrs(id, records);
+
+        let version = self.state.version();
+        self.control_mut().sessions.record_fencing(id, version);
     }
 
     fn unfence(&mut self, mut broker: BrokerRegistration, records: &mut Records) {

@@ -8,7 +8,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::cluster_request::BucketAccess;
+use tailwater_group::TopicIdPartition;
+
+use crate::cluster_request::{
+    ADAPTED_SESSION_MAX, BrokerHeartbeatRequest, BucketAccess, DISK_STALL_MIN,
+};
 
 /// The shortest gap between two calls that counts as a pause of the controller.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -18,6 +22,10 @@ const FLAPPING_WINDOW: Duration = Duration::from_secs(60);
 /// one.
 const FENCE_TIME_MIN: Duration = Duration::from_millis(500);
 const FENCE_TIME_MAX: Duration = Duration::from_secs(16);
+/// A stall does not count unless it is this many times the recent latency of the other disks.
+const STALL_OVER_PEERS_MIN: u32 = 2;
+/// How often the limit for a stall doubles, once for each recent stall.
+const STALL_DOUBLINGS_MAX: u32 = 3;
 /// The longest that a controlled shutdown waits for the brokers to apply its leader changes.
 const SHUTDOWN_WAIT_MAX: Duration = Duration::from_secs(2);
 
@@ -28,8 +36,19 @@ pub(super) struct Session {
     last_contact: Option<Duration>,
     /// The metadata version in the last heartbeat.
     pub(super) metadata_version: u64,
-    /// Whether the last heartbeat reported a full or stalled disk.
-    pub(super) is_degraded: bool,
+    /// The session timeout that the last heartbeat asked for.
+    timeout: Duration,
+    /// The version at which the broker was last fenced, or a later one.
+    fenced_version: u64,
+    /// Whether the broker's disk is full or stalled.
+    is_degraded: bool,
+    /// The latency of the disk in the last heartbeat.
+    disk_latency: Duration,
+    /// When the last stall of the disk ended, and the number of stalls up to then that were each
+    /// within [`FLAPPING_WINDOW`] of the next.
+    stalls: Option<(Duration, u32)>,
+    /// The last partition for which a report was requested.
+    pub(super) last_requested: Option<TopicIdPartition>,
     /// The access to the bucket that the last heartbeat reported.
     pub(super) bucket: Option<BucketAccess>,
     /// Whether the last heartbeat reported that the broker may not write to the bucket yet.
@@ -91,6 +110,64 @@ impl Sessions {
         session
     }
 
+    /// Renews a session with the delays that its heartbeat reports, and decides whether the broker
+    /// is degraded. A degraded broker stays so while it `is_handing_over`, because a slow disk is
+    /// not stalled at every heartbeat.
+    pub(super) fn record_delays(
+        &mut self,
+        heartbeat: &BrokerHeartbeatRequest,
+        is_handing_over: bool,
+    ) {
+        let id = heartbeat.broker_id;
+        let millis = |ms: u32| Duration::from_millis(ms.into());
+        let is_excused = heartbeat
+            .stall_ms
+            .is_some_and(|stall_ms| millis(stall_ms) < self.stall_limit(id));
+        let recent_stalls = self.recent_stalls(id);
+
+        let now = self.now;
+        let session = self.renew(id);
+        session.timeout = millis(heartbeat.session_timeout_ms).min(ADAPTED_SESSION_MAX);
+        session.disk_latency = millis(heartbeat.disk_latency_ms);
+
+        let was_degraded = session.is_degraded;
+        session.is_degraded =
+            (heartbeat.is_degraded && !is_excused) || (was_degraded && is_handing_over);
+        if was_degraded && !session.is_degraded {
+            session.stalls = Some((now, recent_stalls + 1));
+        }
+    }
+
+    /// Returns the stall at which a broker is degraded. Moving its leaderships does not help if the
+    /// other disks are as slow, or if they would only keep moving back and forth.
+    fn stall_limit(&self, id: i32) -> Duration {
+        let others = self.by_broker.iter();
+        let others = others.filter(|(other, _)| **other != id && self.is_live(**other));
+        let mut latencies: Vec<Duration> = others.map(|(_, other)| other.disk_latency).collect();
+        latencies.sort_unstable();
+        let median = latencies.get(latencies.len().saturating_sub(1) / 2);
+
+        let backoff = DISK_STALL_MIN * (1 << self.recent_stalls(id).min(STALL_DOUBLINGS_MAX));
+        backoff.max(median.copied().unwrap_or_default() * STALL_OVER_PEERS_MIN)
+    }
+
+    fn recent_stalls(&self, id: i32) -> u32 {
+        let stalls = self.by_broker.get(&id).and_then(|session| session.stalls);
+        let recent = stalls.filter(|(ended_at, _)| self.now - *ended_at < FLAPPING_WINDOW);
+        recent.map_or(0, |(_, count)| count)
+    }
+
+    /// Records that a broker has been fenced, and has lost its leaderships, by metadata `version`.
+    pub(super) fn record_fencing(&mut self, id: i32, version: u64) {
+        self.by_broker.entry(id).or_default().fenced_version = version;
+    }
+
+    /// Returns whether the broker has applied its last fencing, by its last heartbeat.
+    pub(super) fn knows_of_fencing(&self, id: i32) -> bool {
+        let session = self.by_broker.get(&id);
+        session.is_some_and(|session| session.metadata_version >= session.fenced_version)
+    }
+
     /// Moves a live session's last contact back to `last_contact`, if that is earlier.
     pub(super) fn backdate(&mut self, id: i32, last_contact: Duration) {
         if let Some(session) = self.by_broker.get_mut(&id) {
@@ -109,25 +186,24 @@ impl Sessions {
         self.by_broker.remove(&id);
     }
 
+    /// Returns whether a broker has sent a heartbeat within the controller's own session timeout.
     pub(super) fn is_live(&self, id: i32) -> bool {
         let last_contact = self
             .by_broker
             .get(&id)
             .and_then(|session| session.last_contact);
-        last_contact.is_some_and(|time| !self.has_expired(time))
-    }
-
-    fn has_expired(&self, last_contact: Duration) -> bool {
-        self.now.saturating_sub(last_contact) > self.timeout
+        last_contact.is_some_and(|time| self.now.saturating_sub(time) <= self.timeout)
     }
 
     /// Returns the broker whose session expired first. Sessions that have already been ended are
     /// skipped.
     pub(super) fn oldest_expired(&self) -> Option<i32> {
+        let expiry =
+            |session: &Session| Some(session.last_contact? + session.timeout.max(self.timeout));
         let sessions = self.by_broker.iter();
-        let contacts = sessions.filter_map(|(id, session)| Some((session.last_contact?, *id)));
-        let (last_contact, id) = contacts.min()?;
-        self.has_expired(last_contact).then_some(id)
+        let expiries = sessions.filter_map(|(id, session)| Some((expiry(session)?, *id)));
+        let (expires_at, id) = expiries.min()?;
+        (expires_at < self.now).then_some(id)
     }
 
     /// Returns the brokers whose heartbeats this controller has received. Any other broker may have

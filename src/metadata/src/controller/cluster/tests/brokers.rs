@@ -124,13 +124,15 @@ fn controlled_shutdown_waits_until_brokers_have_applied_leader_changes() {
     let mut cluster = Cluster::with_topic();
     assert!(!shut_down(&mut cluster, 1));
     cluster.assert_partition(2, &[2, 3], &[]);
+    assert!(!shut_down(&mut cluster, 1));
     cluster.advance(100, &[2, 3]);
     assert!(!shut_down(&mut cluster, 1));
     cluster.heartbeat(4);
     assert!(shut_down(&mut cluster, 1));
     assert!(cluster.heartbeat(1).is_fenced);
 
-    // Broker 4 stays alive, but applies nothing.
+    // Broker 4 stays alive, but applies nothing. The wait begins after the handover.
+    assert!(!shut_down(&mut cluster, 2));
     assert!(!shut_down(&mut cluster, 2));
     for _ in 0..20 {
         assert!(!cluster.broker(2).is_fenced);

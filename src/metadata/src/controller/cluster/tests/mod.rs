@@ -8,6 +8,7 @@ mod limits;
 mod partitions;
 mod random;
 mod reconcile;
+mod reports;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use crate::cluster_request::*;
 use crate::config::{
     Alteration, BrokerSettings, ConfigChange, ConfigOperation, ConfigResource, ResourceKind,
 };
+use crate::replica_report::{LogSummary, ReplicaReport, ReplicaStatus};
 use crate::request::{AlterConfigsRequest, CreateTopicsRequest};
 use crate::*;
 
@@ -62,6 +64,10 @@ struct Cluster {
     controller: Controller,
     follower: MetadataState,
     now: Duration,
+    /// Whether the live brokers give each requested report without delay.
+    reports_at_once: bool,
+    /// The logs that they report. Any other broker has been in sync, and has an empty log.
+    logs: BTreeMap<i32, LogSummary>,
 }
 
 impl Cluster {
@@ -71,6 +77,8 @@ impl Cluster {
             follower: restore(&state, &[("node.id", "2")]),
             controller: Controller::activate(state, CONFIG, Duration::ZERO),
             now: Duration::ZERO,
+            reports_at_once: true,
+            logs: BTreeMap::new(),
         };
         cluster.run(|controller| controller.set_voter_count(voters));
         cluster
@@ -93,12 +101,47 @@ impl Cluster {
     }
 
     fn run(&mut self, decide: impl FnOnce(&mut Controller) -> Vec<MetadataRecord>) {
-        for record in decide(&mut self.controller) {
+        let mut records = decide(&mut self.controller);
+        if self.reports_at_once {
+            self.report(&mut records);
+        }
+        for record in records {
             self.follower
                 .apply(&MetadataRecord::decode(&record.encode()).unwrap())
                 .unwrap();
         }
         assert_eq!(self.follower.version(), self.controller.state().version());
+    }
+
+    /// Gives the reports that the controller needs from the live brokers.
+    fn report(&mut self, records: &mut Vec<MetadataRecord>) {
+        let ids: Vec<i32> = self.controller.brokers().map(|of| of.identity.id).collect();
+        for id in ids {
+            let control = self.controller.control();
+            if !control.sessions.is_live(id) {
+                continue;
+            }
+
+            let image = self.controller.state().image();
+            let requests = control.reports.requests(id, None, u64::MAX);
+            let reports = requests.into_iter().map(|request| {
+                let topic = image.topic_by_id(request.topic_id).unwrap();
+                let state = topic.state(request.partition).unwrap();
+                let in_sync = LogSummary {
+                    has_been_in_sync: true,
+                    ..LogSummary::default()
+                };
+                let status = if state.leader == id {
+                    let successors = state.replicas.clone();
+                    ReplicaStatus::Resigned { successors }
+                } else {
+                    ReplicaStatus::Leaderless(self.logs.get(&id).cloned().unwrap_or(in_sync))
+                };
+                ReplicaReport { request, status }
+            });
+            let reports: Vec<_> = reports.collect();
+            self.controller.handle_reports(id, &reports, records);
+        }
     }
 
     fn call<R: ControllerCall>(&mut self, request: R) -> R::Response {
@@ -185,11 +228,7 @@ impl Cluster {
             broker_epoch: self.broker(id).epoch,
             metadata_version: self.image().version(),
             is_ready: true,
-            wants_shutdown: false,
-            is_degraded: false,
-            bucket: None,
-            awaits_bucket: false,
-            vouched_generation: None,
+            ..BrokerHeartbeatRequest::default()
         }
     }
 

@@ -259,9 +259,9 @@ fn reassignment_completes_only_with_min_isr_complete_replicas() {
         cluster.alter_isr(&[1, 4]).unwrap().replicas[..],
         [4, 2, 3, 1]
     );
-    let state = cluster.alter_isr(&[1, 4, 2]).unwrap();
+    cluster.alter_isr(&[1, 4, 2]).unwrap();
     cluster.assert_partition(4, &[4, 2], &[]);
-    assert_eq!(state.replicas[..], [4, 2, 3]);
+    assert_eq!(cluster.state().replicas[..], [4, 2, 3]);
     assert_eq!(
         cluster.reassign(None),
         Err(MetadataError::NoReassignmentInProgress)

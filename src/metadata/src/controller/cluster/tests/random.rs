@@ -142,14 +142,18 @@ impl History {
                 "{old:?} {new:?}"
             );
         }
-        assert!(
-            new.isr
-                .iter()
-                .all(|id| self.cluster.broker(*id).is_active() && !new.elr.contains(id))
-        );
+        for id in &new.isr {
+            let is_resigning = new.is_handing_over && *id == new.leader;
+            assert!(self.cluster.broker(*id).is_active() || is_resigning);
+            assert!(!new.elr.contains(id));
+        }
         assert!(new.isr.contains(&new.leader) || (new.leader == NO_LEADER && new.isr.is_empty()));
+        let sessions = &self.cluster.controller.control().sessions;
+        let is_awaited = |id: &i32| sessions.is_live(*id) == self.cluster.broker(*id).is_fenced;
         assert!(
             !new.isr.is_empty()
+                || new.replicas.iter().any(is_awaited)
+                || old.isr.is_empty()
                 || new
                     .elr
                     .iter()
