@@ -32,6 +32,7 @@ mod client;
 mod faults;
 mod fixture;
 mod history;
+mod leaderships;
 mod monitor;
 mod node;
 mod operator;
@@ -45,7 +46,10 @@ pub use admin::Election;
 pub use batch::{Batch, Record, build_batch};
 pub use client::{CoordinatorKey, KafkaClient, Leader, RequestError, text};
 pub use fixture::{ClusterSpec, SimCluster, WAIT_MAX};
-pub use history::{DiskFault, HistoryStats, run_full_disk_history, run_history};
+pub use history::{
+    DiskFault, HistoryStats, Theme, run_full_disk_history, run_history, run_themed_history,
+};
+pub use leaderships::LeaderAck;
 pub use node::{CLIENT_PORT, CLUSTER_PORT};
 pub use replicas::ReplicaView;
 pub use requests::{FetchFrom, Fetched, PartitionName, ProducerSession};

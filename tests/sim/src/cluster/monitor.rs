@@ -6,6 +6,7 @@ use tailwater_metadata::{NO_LEADER, PartitionState};
 use tailwater_shards::sim::{Process, Simulation};
 use tailwater_storage::TopicPartition;
 
+use super::leaderships::Leaderships;
 use super::node::Node;
 use super::replicas::{ReplicaView, replicas_of};
 
@@ -19,6 +20,8 @@ struct Observed {
     named: BTreeMap<i32, i32>,
     /// The process that has acted as the leader in each leader epoch.
     acted: BTreeMap<i32, Process>,
+    /// The nodes that may have lost committed records unnoticed, and have not been in the ISR since.
+    incomplete: BTreeSet<i32>,
 }
 
 /// The observations of all partitions.
@@ -32,10 +35,21 @@ pub(super) struct Monitor {
     pub(super) has_lost_power: bool,
     /// The number of times that a partition was led by another process than before.
     pub(super) leader_changes: u64,
+    pub(super) leaderships: Leaderships,
 }
 
 impl Monitor {
+    /// Allows a stopped node's replicas to lack committed records while they are in an ELR. Only an
+    /// election can find out that they do.
+    pub(super) fn expect_unnoticed_loss(&mut self, node: i32) {
+        for observed in self.partitions.values_mut() {
+            observed.incomplete.insert(node);
+        }
+    }
+
     pub(super) fn check(&mut self, sim: &Simulation, nodes: &[Node]) -> Result<(), String> {
+        self.leaderships.observe(sim, nodes);
+
         let mut replicas = Vec::new();
         for node in nodes {
             self.has_lost_power |= node.machine.has_lost_power();
@@ -70,6 +84,7 @@ impl Monitor {
                 committed: 0,
                 named: BTreeMap::new(),
                 acted: BTreeMap::new(),
+                incomplete: BTreeSet::new(),
             });
         if state.partition_epoch > observed.newest.partition_epoch {
             observed.newest = state.clone();
@@ -106,18 +121,36 @@ impl Monitor {
     /// The newest observed state may be stale, but it is never older than the state under which a
     /// leader advanced an observed high watermark. A node with a destroyed disk needs no exception:
     /// it must have left both sets before it opens a replica.
-    fn check_holds_committed(&self, replica: &ReplicaView) -> Result<(), String> {
+    ///
+    /// A node whose loss is [unnoticed](Self::expect_unnoticed_loss) may stay in the ELR. It may
+    /// enter the ISR, by an election or by catching up, only with all committed records.
+    fn check_holds_committed(&mut self, replica: &ReplicaView) -> Result<(), String> {
+        let observed = self.partitions.get_mut(&replica.tp);
         let Observed {
-            newest, committed, ..
-        } = &self.partitions[&replica.tp];
-        let is_member = newest.isr.contains(&replica.node) || newest.elr.contains(&replica.node);
+            newest,
+            committed,
+            incomplete,
+            ..
+        } = observed.expect("the replica has been observed");
+        let is_in_isr = newest.isr.contains(&replica.node);
+        let was_incomplete = incomplete.contains(&replica.node);
+        if is_in_isr && replica.is_online {
+            incomplete.remove(&replica.node);
+        }
+
+        let is_member = is_in_isr || newest.elr.contains(&replica.node) && !was_incomplete;
         // A diskless partition can leave a node and return before the node learns of either move.
         let is_member = is_member && (!replica.is_diskless || replica.state == *newest);
         let may_lose = self.lossy_topics.contains(&*replica.topic)
             || replica.write_caching && self.has_lost_power;
         if is_member && replica.is_online && !may_lose && replica.stored_end < *committed {
+            let property = if was_incomplete && newest.leader == replica.node {
+                "acks=all survives an election"
+            } else {
+                "ISR and ELR hold all committed records"
+            };
             return Err(format!(
-                "ISR and ELR hold all committed records: offset {committed} is committed, with ISR {:?} and ELR {:?} in partition epoch {}, but not on {replica}",
+                "{property}: offset {committed} is committed, with ISR {:?} and ELR {:?} in partition epoch {}, but not on {replica}",
                 newest.isr, newest.elr, newest.partition_epoch
             ));
         }

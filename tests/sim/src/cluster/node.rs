@@ -79,6 +79,10 @@ pub(super) struct Node {
     pub(super) may_exit: bool,
     /// Whether a graceful shutdown of the current process was requested.
     pub(super) is_stopping: bool,
+    /// Whether a fault blocks or greatly delays the node's traffic with another node.
+    pub(super) is_cut_off: bool,
+    /// Whether the disk has been stalled or filled since its last repair.
+    pub(super) has_disk_fault: bool,
     /// The counters of each process so far.
     pub(super) counters: Vec<Counters>,
     run: Option<Run>,
@@ -129,6 +133,8 @@ impl Node {
             migration_interval: None,
             may_exit: false,
             is_stopping: false,
+            is_cut_off: false,
+            has_disk_fault: false,
             counters: Vec::new(),
             run: None,
         }

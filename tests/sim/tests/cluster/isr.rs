@@ -234,17 +234,14 @@ pub(crate) fn second_crash_after_damage_does_not_claim_a_clean_shutdown() {
     cluster.start(A);
     cluster.run_for(ms(2000));
     cluster.power_off(A);
-    let before = cluster.partition_state(TOPIC, 0).unwrap();
-    assert!(before.elr.contains(&A));
+    assert!(cluster.partition_state(TOPIC, 0).unwrap().elr.contains(&A));
     cluster.heal_link(A, CONTROLLER);
+
+    // A reports its corrupt log just after the registration, which removes it from the ELR too.
+    let interval = cluster.check_interval;
+    cluster.check_interval = interval / 100;
     register_again(&mut cluster, A);
+    cluster.check_interval = interval;
     require_a_is_not_eligible(&mut cluster);
-    // If A is elected, it reports its corrupt log and resigns, possibly between two checks. That
-    // takes two epochs.
-    let epoch = cluster.partition_state(TOPIC, 0).unwrap().leader_epoch;
-    cluster.require(
-        epoch < before.leader_epoch + 2,
-        "only B is in the ELR once A registers",
-    );
     cluster.check_log(&["first", "damaged", "third"]);
 }

@@ -59,24 +59,47 @@ pub(crate) fn no_offset_has_two_values_after_a_power_cut_of_all_nodes() {
 
 /// KIP-279.
 #[test]
-pub(crate) fn truncation_repeats_until_leaders_that_missed_each_others_epochs_agree() {
+fn truncation_repeats_until_leaders_that_missed_each_others_epochs_agree() {
     let mut cluster = start();
-    cluster.cut_off(A);
-    cluster.cut_off(B);
-    for (leader, value) in [(A, "a1"), (B, "b1"), (A, "a2"), (B, "b2")] {
-        cluster.move_leader(TOPIC, 0, leader);
-        cluster.append(leader, value);
+    cluster.check_interval = ms(20);
+    cluster.kill(C);
+    cluster.wait_for_isr(TOPIC, 0, &[A, B]);
+    cluster.partition(A, B);
+    cluster.append(A, "a1");
+
+    // A and B are both eligible, and never run together.
+    for (old, new, value) in [(A, B, "b1"), (B, A, "a2"), (A, B, "b2")] {
+        cluster.kill(old);
+        if !cluster.is_running(new) {
+            cluster.start(new);
+        }
+        assert_eq!(cluster.wait_for_leader(TOPIC, 0, &[old]), new);
+        cluster.append(new, value);
     }
-    assert_eq!([A, B].map(|node| cluster.view(node).log_end), [3, 3]);
-    cluster.heal_link(B, C);
-    cluster.wait_for_view(C, "B's records", |of| of.stored_end == 3);
-    // A fetches from offset 3 too, but cannot truncate yet.
-    cluster.stall_disk(A, None);
+    cluster.start(A);
+    cluster.wait_for_view(A, "its own records", |view| view.log_end == 3);
+    assert_eq!(cluster.view(B).log_end, 3);
+    cluster.check_log(&["first", "b1", "b2"]);
+}
+
+/// Safety rule 2.
+#[test]
+pub(crate) fn fetch_from_a_diverging_log_acknowledges_nothing() {
+    let mut cluster = start();
+    cluster.cut_off(B);
+    cluster.append(A, "truncated");
+    cluster.wait_for_view(C, "the record", |view| view.stored_end == 2);
+    cluster.kill(A);
+    assert_eq!(cluster.wait_for_leader(TOPIC, 0, &[A]), B);
+    cluster.append(B, "second");
+    // C fetches from offset 2 too, but cannot truncate yet.
+    cluster.wait_for_view(C, "the new leader", |view| view.state.leader == B);
+    cluster.stall_disk(C, None);
     cluster.heal();
     cluster.require_for(ms(300), "a diverging fetch commits nothing", |cluster| {
         cluster.view(B).high_watermark == 1
     });
-    cluster.check_log(&["first", "b1", "b2"]);
+    cluster.check_log(&["first", "second"]);
 }
 
 /// KIP-320.
@@ -266,10 +289,13 @@ fn failed_or_retried_produce_is_never_a_success_at_offset_zero() {
 #[test]
 pub(crate) fn waiter_is_not_satisfied_by_a_reused_offset() {
     let mut cluster = start();
+    // A is fenced before it misses its followers, which would end the wait too.
+    cluster.block_heartbeats(A);
+    cluster.run_for(ms(800));
     cluster.cut_off(A);
     let sent = cluster.send(A, -1, "truncated");
     cluster.wait_for_view(A, "the append", |of| of.stored_end == 2);
-    cluster.move_leader(TOPIC, 0, B);
+    assert_eq!(cluster.wait_for_leader(TOPIC, 0, &[A]), B);
     cluster.append(B, "second");
     cluster.check_log(&["first", "second"]);
     let is_rejected = cluster.join(&sent) == error(ResponseError::NotLeaderOrFollower);
@@ -290,6 +316,17 @@ pub(crate) fn leader_that_loses_a_tail_which_its_followers_have_returns_in_a_new
         cluster.view(A).high_watermark == 1 && !sent.is_done()
     });
     cluster.power_off(A);
+
+    // A power cut may keep the write that was in flight, so tear it.
+    let machine = cluster.machine(A).clone();
+    for (path, _) in machine.files() {
+        if path.extension().is_some_and(|extension| extension == "wal") {
+            let bytes = machine.read_file(&path).unwrap_or_default();
+            if let Some(at) = memchr::memmem::find(&bytes, b"second") {
+                cluster.corrupt(A, &path, at as u64);
+            }
+        }
+    }
     cluster.repair_disk(A);
     cluster.cut_off(A);
     cluster.start(A);

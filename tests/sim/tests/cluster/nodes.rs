@@ -128,6 +128,8 @@ fn replica_that_moves_away_and_back_survives_a_power_cut() {
     cluster.cut_off(C);
     cluster.move_leader(TOPIC, 0, C);
     cluster.append(C, "only in the earlier log");
+    cluster.block_heartbeats(C);
+    cluster.wait_for_leader(TOPIC, 0, &[C]);
     cluster.reassign(TOPIC, 0, &[A, B]);
     cluster.wait_until("C to drop its replica", WAIT_MAX, |cluster| {
         cluster.replica(C, TOPIC, 0).is_none()

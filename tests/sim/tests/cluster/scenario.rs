@@ -84,6 +84,8 @@ pub(crate) trait Scenario {
     /// Partitions a replica from the other two, but not from the controller.
     fn cut_off(&mut self, node: i32);
     fn heal_link(&mut self, a: i32, b: i32);
+    /// Blocks a node's heartbeats, so that it is fenced within a second. It still gets metadata.
+    fn block_heartbeats(&mut self, node: i32);
     /// Makes C an active broker that is outside the ISR because it cannot reach the other replicas.
     fn restart_c_outside_isr(&mut self);
     /// Flips a bit in each occurrence of `text` in the files whose path contains `path_part`.
@@ -170,6 +172,10 @@ impl Scenario for SimCluster {
     fn heal_link(&mut self, a: i32, b: i32) {
         self.note(format!("heal {a} <-> {b}"));
         self.sim.network().heal(self.party(a), self.party(b));
+    }
+
+    fn block_heartbeats(&mut self, node: i32) {
+        self.block_connections(node, CONTROLLER);
     }
 
     fn restart_c_outside_isr(&mut self) {

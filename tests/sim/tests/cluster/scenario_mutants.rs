@@ -6,8 +6,8 @@ use std::panic::catch_unwind;
 use tailwater_shards::mutant::{self, Mutant};
 
 use crate::{
-    clocks, coordinators, damaged_nodes, isr, log_divergence, nodes, shards, share_groups,
-    wal_bypass, write_caching,
+    clocks, coordinators, damaged_nodes, elections, handovers, isr, log_divergence, nodes, pauses,
+    shards, share_groups, wal_bypass, write_caching,
 };
 
 /// Requires that a scenario, which passes as a test of its own, fails when `bug` is injected: with
@@ -58,7 +58,7 @@ fn rule_2_fetch_offset() {
     );
     assert_caught(
         Mutant::DivergingFetchAcknowledged,
-        log_divergence::truncation_repeats_until_leaders_that_missed_each_others_epochs_agree,
+        log_divergence::fetch_from_a_diverging_log_acknowledges_nothing,
         "a diverging fetch commits nothing",
     );
     assert_caught(
@@ -202,6 +202,51 @@ fn elections_and_commits_of_decisions() {
         coordinators::marker_never_outlives_its_decision,
         "no marker is written",
     );
+}
+
+#[test]
+fn elections_compare_logs() {
+    for scenario in [
+        elections::damaged_last_write_of_the_leader_loses_nothing_in_any_start_order,
+        elections::old_snapshot_loses_nothing_in_any_start_order,
+    ] {
+        assert_caught(
+            Mutant::ElectionIgnoresLogs,
+            scenario,
+            "acks=all survives an election",
+        );
+    }
+    assert_caught(
+        Mutant::DivergentLogElected,
+        elections::diverging_log_with_a_later_epoch_does_not_win,
+        "the diverging log does not win",
+    );
+}
+
+#[test]
+fn live_leaders_lose_nothing() {
+    for scenario in [
+        pauses::woken_leader_acknowledges_nothing,
+        pauses::leader_that_is_cut_off_stops_acknowledging_before_it_is_replaced,
+    ] {
+        assert_caught(
+            Mutant::LeaseIgnored,
+            scenario,
+            "a deposed leader acknowledged it",
+        );
+    }
+    for scenario in [
+        handovers::shutdown_loses_nothing,
+        handovers::preferred_election_loses_nothing,
+        handovers::maintenance_loses_nothing,
+        handovers::reassignment_loses_nothing,
+    ] {
+        assert_caught(
+            Mutant::ResignsBeforeFollowersCatchUp,
+            scenario,
+            "a live leader lost it",
+        );
+    }
 }
 
 #[test]

@@ -135,7 +135,7 @@ fn node_with_a_stuck_shard_is_fenced_until_the_shard_continues() {
 }
 
 /// Places the topic on A's other shard. Returns a guard that postpones the move.
-fn postpone_move(cluster: &mut SimCluster) -> MoveBlocker {
+pub(crate) fn postpone_move(cluster: &mut SimCluster) -> MoveBlocker {
     let mut blocker = None;
     cluster.for_each_broker(A, |broker| {
         let topic = broker.image().topic(TOPIC).unwrap().clone();

@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tailwater_shards::Instant;
+
 use super::topics::{CACHED, Tp};
-use crate::cluster::{Isolation, Record, RequestError};
+use crate::cluster::{Isolation, LeaderAck, Record, RequestError};
 
 /// The number of different keys.
 const KEYS: u32 = 5;
@@ -84,6 +86,10 @@ impl OffsetBounds {
 pub(super) struct Ledger {
     /// The record at each offset that was acknowledged with acks=all or shown to a consumer.
     pub(super) confirmed: BTreeMap<Tp, BTreeMap<i64, RecordId>>,
+    /// The records that only a leader has acknowledged, with acks=1.
+    pub(super) leader_acks: BTreeMap<Tp, BTreeMap<RecordId, LeaderAck>>,
+    /// The time until which the acks=1 producers hardly pause.
+    pub(super) burst_end: Option<Instant>,
     /// The writers whose records must appear once and in order.
     pub(super) idempotent_writers: BTreeSet<u32>,
     pub(super) transactions: Vec<Transaction>,

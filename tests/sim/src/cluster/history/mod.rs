@@ -10,15 +10,19 @@
 //! | `clocks` | the clocks that are far off |
 //! | `operations` | the faults of operators and clouds, and their properties |
 //! | `disks` | the disks that fill, and the property that every partition becomes writable |
+//! | `restarts` | the crashes of all nodes after which one has lost records unnoticed |
+//! | `live_leaders` | the pauses of processes and disks, and the voluntary changes of leader |
 //! | `placements` | the moves of partitions between shards |
 //! | `verify` | the properties that are checked at the end |
 
 mod clocks;
 mod disks;
 mod ledger;
+mod live_leaders;
 mod nemesis;
 mod operations;
 mod placements;
+mod restarts;
 mod topics;
 mod verify;
 mod workload;
@@ -35,8 +39,9 @@ use tailwater_shards::sim::DiskBackup;
 
 pub use self::disks::DiskFault;
 use self::ledger::Ledger;
+pub use self::nemesis::Theme;
 use self::placements::PlacementSchedule;
-use self::topics::{CACHED, Tp};
+use self::topics::{CACHED, PLAIN, Tp};
 use super::fixture::panic_message;
 use super::{CLUSTER_PORT, ClusterSpec, Election, SimCluster, WAIT_MAX};
 use crate::choices::Rng;
@@ -91,6 +96,19 @@ pub fn run_full_disk_history(
     mutant: Option<Mutant>,
 ) -> Result<HistoryStats, String> {
     run_with(seed, features, mutant, |run| run.inject_disk_fault(fault))
+}
+
+/// Like [`run_history`], with only a few faults of one theme.
+///
+/// # Errors
+/// The report of the first violation.
+pub fn run_themed_history(
+    seed: u64,
+    features: Features,
+    theme: Theme,
+    mutant: Option<Mutant>,
+) -> Result<HistoryStats, String> {
+    run_with(seed, features, mutant, |run| run.inject_theme(theme))
 }
 
 /// Runs a history. `inject_faults` repairs its faults in the end, and returns their number.
@@ -202,6 +220,7 @@ impl Run {
         self.cluster.start_all();
         self.cluster.wait_until_ready();
         topics::create(&mut self.cluster, &mut self.rng, self.features);
+        self.cluster.watch_leaderships(PLAIN.0);
         workload::spawn_all(
             &mut self.cluster,
             &mut self.rng,

@@ -54,9 +54,19 @@ enum Fault {
     LongRoundTrips,
     LongAbsence,
     ChangeVoters,
+    /// All nodes crash, and the last write of one is damaged.
+    DamageLastWrite,
+    /// All nodes crash, and one starts from an earlier copy of its disk without being told.
+    StaleDirectory,
+    /// A process is paused repeatedly, for about as long as its session.
+    BoundedPauses,
+    DiskPauses,
+    DiskPausesOnAll,
+    /// A live leader gets a reason to hand over.
+    Handover,
 }
 
-const FAULTS: [Fault; 33] = {
+const FAULTS: [Fault; 39] = {
     use Fault::*;
     [
         Kill,
@@ -92,8 +102,36 @@ const FAULTS: [Fault; 33] = {
         LongRoundTrips,
         LongAbsence,
         ChangeVoters,
+        DamageLastWrite,
+        StaleDirectory,
+        BoundedPauses,
+        DiskPauses,
+        DiskPausesOnAll,
+        Handover,
     ]
 };
+
+/// Related faults, on which a history can concentrate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Theme {
+    /// All nodes crash, and one returns with a damaged last write or a stale directory.
+    UnnoticedLoss,
+    /// Processes and disks pause.
+    Pauses,
+    /// Live leaders hand over.
+    Handovers,
+}
+
+impl Theme {
+    fn faults(self) -> &'static [Fault] {
+        use Fault::*;
+        match self {
+            Self::UnnoticedLoss => &[DamageLastWrite, StaleDirectory],
+            Self::Pauses => &[BoundedPauses, BoundedPauses, DiskPauses, DiskPausesOnAll],
+            Self::Handovers => &[Handover],
+        }
+    }
+}
 
 impl Run {
     /// Injects a random sequence of faults, and then repairs all of them. Returns their number.
@@ -103,12 +141,35 @@ impl Run {
         let mut mix = vec![Fault::Kill];
         mix.extend(FAULTS.into_iter().filter(|_| self.rng.one_in(3)));
         mix.extend(self.features.is_balanced.then_some(Fault::LongAbsence));
+        if self.rng.one_in(3) {
+            // About half of the faults then belong to one theme.
+            let themes = [Theme::UnnoticedLoss, Theme::Pauses, Theme::Handovers];
+            let faults = self.rng.pick(&themes).faults();
+            mix.extend(faults.iter().cycle().take(mix.len()));
+        }
         if self.rng.one_in(12) {
             let node = self.any_node();
             self.check_mild_trouble(node);
         }
         self.force_leader_change();
         let count = self.rng.between(4, 12);
+        self.inject_from(&mix, count);
+        count + 1
+    }
+
+    /// Injects a few faults of one theme, and then repairs them. Returns their number.
+    pub(super) fn inject_theme(&mut self, theme: Theme) -> u64 {
+        let count = match theme {
+            // A history damages only one node.
+            Theme::UnnoticedLoss => 1,
+            Theme::Pauses => 2,
+            Theme::Handovers => 4,
+        };
+        self.inject_from(theme.faults(), count);
+        count
+    }
+
+    fn inject_from(&mut self, mix: &[Fault], count: u64) {
         let mut tp = PLAIN;
         for _ in 0..count {
             self.repair_some();
@@ -120,7 +181,7 @@ impl Run {
             let node = leader
                 .filter(|_| !self.rng.one_in(4))
                 .unwrap_or_else(|| self.any_node());
-            let fault = self.rng.pick(&mix);
+            let fault = self.rng.pick(mix);
             self.inject(fault, node);
             if leader == Some(node) && !self.rng.one_in(4) {
                 self.wait(FAILOVER_MAX, |cluster| {
@@ -130,7 +191,6 @@ impl Run {
             self.pause_randomly();
         }
         self.repair_all();
-        count + 1
     }
 
     fn disturb_bucket(&mut self) {
@@ -156,7 +216,7 @@ impl Run {
         self.wait(pause, |_| false);
     }
 
-    fn any_node(&mut self) -> i32 {
+    pub(super) fn any_node(&mut self) -> i32 {
         self.rng.pick(&self.cluster.node_ids().collect::<Vec<_>>())
     }
 
@@ -191,6 +251,9 @@ impl Run {
             Fault::SlowLink => {
                 let most = Duration::from_millis(self.rng.pick(&[5, 50, 300]));
                 cluster.note(format!("delay {node} -> {other} by up to {most:?}"));
+                if most > Duration::from_millis(50) {
+                    cluster.mark_cut_off([node, other]);
+                }
                 cluster.sim.network().link_delay(
                     cluster.party(node),
                     cluster.party(other),
@@ -211,16 +274,24 @@ impl Run {
             | Fault::Wipe
             | Fault::ReadError
             | Fault::RemoveSegment
-            | Fault::RestoreDisk => self.damage(node, fault),
+            | Fault::RestoreDisk
+            | Fault::DamageLastWrite
+            | Fault::StaleDirectory => self.damage(node, fault),
             Fault::SnapshotAll => self.snapshot_all(),
             Fault::ChangeAddresses => self.change_addresses(),
-            Fault::SlowLookups => cluster
-                .sim
-                .network()
-                .lookup_delay(Duration::from_millis(1_500)),
+            Fault::SlowLookups => {
+                // A node that has to reconnect is cut off for longer than its session.
+                cluster.mark_cut_off(all);
+                let delay = Duration::from_millis(1_500);
+                cluster.sim.network().lookup_delay(delay);
+            }
             Fault::LongRoundTrips => self.lengthen_round_trips(node),
             Fault::LongAbsence => self.stay_away(node),
             Fault::ChangeVoters => self.change_voters(node),
+            Fault::BoundedPauses => self.pause_repeatedly(node),
+            Fault::DiskPauses => self.pause_disks(&[node]),
+            Fault::DiskPausesOnAll => self.pause_disks(&Vec::from_iter(all)),
+            Fault::Handover => self.hand_over(),
             Fault::ClockSkew => self.skew_clock(node),
             Fault::ClockOffset => cluster
                 .set_clock_offset_ms(node, self.rng.pick(&[-3_600_000, -2_000, 2_000, 3_600_000])),
@@ -259,6 +330,8 @@ impl Run {
             Fault::Wipe => return self.cluster.wipe(node),
             Fault::RestoreDisk => return self.restore_disk(node),
             Fault::RemoveSegment => return self.remove_segment(node),
+            Fault::DamageLastWrite => return self.damage_last_write(node),
+            Fault::StaleDirectory => return self.use_stale_directory(node),
             _ => {}
         }
         // Corruption of some files ends in a startup error, after which the disk is replaced.

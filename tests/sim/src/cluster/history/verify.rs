@@ -36,6 +36,7 @@ pub(super) fn verify(cluster: &mut SimCluster, ledger: &Ledger) -> Result<(), St
             committed: read(cluster, tp, Isolation::ReadCommitted),
         };
         check_nothing_lost(ledger, tp, &contents.all)?;
+        check_leader_acks(cluster, ledger, tp, &contents.all)?;
         check_once_and_in_order(ledger, tp, &contents.all)?;
         check_readings(ledger, tp, &contents)?;
         committed.extend(contents.committed.into_values());
@@ -94,6 +95,23 @@ pub(super) fn check_nothing_lost(ledger: &Ledger, tp: Tp, log: &Log) -> Result<(
             return Err(format!(
                 "nothing is lost or moved: offset {offset} of {tp:?} had {id:?} and finally has {found:?}"
             ));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that each acks=1 record is at its offset, or was lost together with its leader.
+fn check_leader_acks(
+    cluster: &SimCluster,
+    ledger: &Ledger,
+    tp: Tp,
+    log: &Log,
+) -> Result<(), String> {
+    for (id, ack) in ledger.leader_acks.get(&tp).into_iter().flatten() {
+        let found = log.get(&ack.offset);
+        let is_deleted = tp == TRIMMED && ack.offset < ledger.deleted_before && found.is_none();
+        if found != Some(id) && !is_deleted {
+            cluster.check_loss_is_allowed(tp.0, tp.1, ack)?;
         }
     }
     Ok(())

@@ -5,15 +5,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_record::BatchBuilder;
-use tailwater_shards::now;
+use tailwater_shards::{now, sleep};
 
 use super::{Context, Outcome, Workload};
 use crate::cluster::history::ledger::{Decision, RecordId, Transaction};
 use crate::cluster::history::topics::{PLAIN, TRANSACTIONAL, Tp, is_diskless};
-use crate::cluster::{CoordinatorKey, ProducerSession, RequestError, ResponseError, build_batch};
+use crate::cluster::{
+    CoordinatorKey, LeaderAck, ProducerSession, RequestError, ResponseError, build_batch,
+};
 
 /// How long a transactional producer retries one request before it starts a new session.
 const TRANSACTION_RETRY_MAX: Duration = Duration::from_secs(4);
+/// The pause between two acks=1 requests of a burst.
+const BURST_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A batch to send, and the IDs of its records.
 struct Pending {
@@ -46,13 +50,24 @@ impl Pending {
         producer: Option<&ProducerSession>,
     ) -> Outcome {
         let node = context.leader(tp).await?.node;
+        let sent_at = now();
         let base_offset = context
             .client
             .produce(node, tp, acks, producer, self.bytes.clone())
             .await?;
-        if acks == -1 || is_diskless(context.features, tp.0) {
-            for (offset, id) in (base_offset..).zip(&self.ids) {
-                context.ledger().confirm(tp, offset, *id);
+
+        let mut ledger = context.ledger();
+        for (offset, id) in (base_offset..).zip(&self.ids) {
+            if acks == -1 || is_diskless(context.features, tp.0) {
+                ledger.confirm(tp, offset, *id);
+            } else {
+                let ack = LeaderAck {
+                    node,
+                    offset,
+                    sent_at,
+                    received_at: now(),
+                };
+                ledger.leader_acks.entry(tp).or_default().insert(*id, ack);
             }
         }
         Ok(())
@@ -67,8 +82,16 @@ pub(super) struct PlainProducer {
 
 impl Workload for PlainProducer {
     async fn step(&mut self, context: &mut Context) -> Outcome {
-        let batch = Pending::new(context, BatchBuilder::new());
-        batch.send(context, self.tp, self.acks, None).await
+        loop {
+            let batch = Pending::new(context, BatchBuilder::new());
+            batch.send(context, self.tp, self.acks, None).await?;
+
+            let burst_end = context.ledger().burst_end;
+            if self.acks != 1 || burst_end.is_none_or(|end| now() >= end) {
+                return Ok(());
+            }
+            sleep(BURST_INTERVAL).await;
+        }
     }
 }
 
