@@ -14,6 +14,8 @@ use tailwater_shards::{Instant, now, sleep_until};
 /// The period of the timer that finds pauses. A pause is measured too short by up to this time. It
 /// differs from the 100 ms of a CPU quota, so that the timer does not always fire as a period begins.
 const PAUSE_CHECK_INTERVAL: Duration = Duration::from_millis(90);
+/// The shortest pause that is logged. It costs a lease with the default timeouts.
+const LOGGED_PAUSE_MIN: Duration = Duration::from_millis(400);
 /// A write takes about this many turns of its shard, each of which a shortage of CPU delays.
 const TURNS_PER_WRITE: u32 = 5;
 /// Even without CPU, a stall grows by this fraction of the interval, so that a dead disk is found.
@@ -58,7 +60,11 @@ impl LocalDelays {
         loop {
             let due = now() + PAUSE_CHECK_INTERVAL;
             sleep_until(due).await;
-            self.record_pause(due.elapsed());
+            let pause = due.elapsed();
+            self.record_pause(pause);
+            if pause >= LOGGED_PAUSE_MIN {
+                tracing::info!(?pause, "this node was paused or had no CPU");
+            }
         }
     }
 

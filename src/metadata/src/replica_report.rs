@@ -4,6 +4,8 @@
 //! carries the [`ReplicaReport`]s. A partition without a leader needs a [`LogSummary`] from each
 //! replica. A partition whose leader is to be replaced needs that leader's resignation.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -44,6 +46,18 @@ pub enum ReplicaStatus {
         /// The followers that have every record that the leader has acknowledged.
         successors: BrokerIds,
     },
+}
+
+/// The elections that have lacked a report, for the controller's log.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ElectionNotices {
+    /// The partitions that have heard from all running replicas, and now wait for another.
+    pub waiting: Vec<String>,
+    /// The partitions that have elected a leader on one restarted copy of the log. Nothing has
+    /// confirmed that this copy has all committed records.
+    pub unconfirmed: Vec<String>,
+    /// The brokers whose reports those elections lack.
+    pub absent_brokers: BTreeSet<i32>,
 }
 
 /// The end of a replica's log.

@@ -82,8 +82,8 @@ impl Replica {
             );
             tracing::warn!(
                 partition = %partition.name(),
-                from_offset = end,
-                end_offset = acknowledged_end,
+                first_offset = end,
+                last_offset = acknowledged_end - 1,
                 "truncated records that this node may have acknowledged; those with acks=1 are lost"
             );
         }

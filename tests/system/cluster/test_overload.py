@@ -9,7 +9,7 @@ from system.harness.host import busy_host
 TOPICS, PARTITIONS_PER_TOPIC = 100, 1000
 # The default of the Java admin client.
 CREATION_TIMEOUT_S = 60
-# The election timeout backs off from 150 ms to 10 s in seven doublings. This allows for twice as many elections.
+# A node lengthens its timeouts only after it has been delayed, and forgets a delay within a minute.
 ELECTIONS_MAX = 14
 
 

@@ -424,7 +424,7 @@ impl Report {
         let min_isr = read_min_isr(&mut client, &snapshot);
 
         let quorum_warning = if lacks_controller {
-            "no active controller, so acks=all may block, and LEADER may be a replica that only \
+            "no active controller, so writes may block, and LEADER may be a replica that only \
              serves reads; start a majority of the voters, or see `tailwater cluster recover \
              --help`"
         } else {

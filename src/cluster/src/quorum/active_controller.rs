@@ -182,7 +182,7 @@ impl ActiveController {
             _ => Some("the broker requested it"),
         };
         log_broker_changes(&decision.records, reason);
-        log_unconfirmed_elections(&mut self.controller.borrow_mut());
+        log_election_notices(&mut self.controller.borrow_mut());
         self.budget_warning.log_for(&self.controller.borrow());
         self.enqueue(&decision.records);
         Versioned {
@@ -208,7 +208,7 @@ impl ActiveController {
         let mut controller = self.controller.borrow_mut();
         controller.set_time(since_origin(now()));
         let records = change(&mut controller);
-        log_unconfirmed_elections(&mut controller);
+        log_election_notices(&mut controller);
         self.enqueue(&records);
     }
 
@@ -325,14 +325,27 @@ fn since_origin(instant: Instant) -> Duration {
     instant - Instant::from_nanos(0)
 }
 
-/// Reports the elections that may have lost records, because only one copy of the log took part.
-fn log_unconfirmed_elections(controller: &mut Controller) {
-    let partitions = controller.take_unconfirmed_elections();
-    if !partitions.is_empty() {
-        count_many(Counter::UnconfirmedElections, partitions.len() as u64);
+/// Logs the elections that wait for a replica that is down, and those that have given up on it.
+fn log_election_notices(controller: &mut Controller) {
+    let notices = controller.take_election_notices();
+    let first = |names: &[String]| names[..names.len().min(LOGGED_PARTITIONS_MAX)].join(",");
+    if !notices.waiting.is_empty() {
+        tracing::info!(
+            count = notices.waiting.len(),
+            partitions = first(&notices.waiting),
+            brokers = ?notices.absent_brokers,
+            "elections wait up to 10 s for brokers that are down and may have more records"
+        );
+    }
+    if !notices.unconfirmed.is_empty() {
+        count_many(
+            Counter::UnconfirmedElections,
+            notices.unconfirmed.len() as u64,
+        );
         tracing::warn!(
-            count = partitions.len(),
-            partitions = ?&partitions[..partitions.len().min(LOGGED_PARTITIONS_MAX)],
+            count = notices.unconfirmed.len(),
+            partitions = first(&notices.unconfirmed),
+            absent_brokers = ?notices.absent_brokers,
             "possible loss: elected restarted replicas without comparing their logs, because no \
              other replica reported in time"
         );

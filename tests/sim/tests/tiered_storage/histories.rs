@@ -58,7 +58,8 @@ fn all_properties_hold_in_encrypted_standalone_histories() {
 fn all_properties_hold_in_tiered_cluster_histories() {
     let mut sum = TieringStats::default();
     for seed in 0..CLUSTER_HISTORIES_MAX {
-        if seed >= CLUSTER_HISTORIES && sum.failed_requests >= CLUSTER_HISTORIES {
+        let has_failures = sum.failed_requests >= CLUSTER_HISTORIES && sum.orphans_deleted > 0;
+        if seed >= CLUSTER_HISTORIES && has_failures {
             break;
         }
         let stats = run_history(seed, tiered(seed), None);
@@ -79,9 +80,11 @@ fn all_properties_hold_in_a_diskless_cluster_history() {
     run_history(0, features, None).unwrap_or_else(|report| panic!("{report}"));
 }
 
-/// Runs a history of disks that fill. Its seed gives three nodes with one shard each.
-fn fill_disks(fault: DiskFault, bug: Option<Mutant>) -> Result<TieringStats, String> {
-    let seed = 206;
+/// A seed that gives three nodes with one shard each.
+const SMALL_CLUSTER_SEED: u64 = 206;
+
+/// Runs a history of disks that fill.
+fn fill_disks(seed: u64, fault: DiskFault, bug: Option<Mutant>) -> Result<TieringStats, String> {
     let features = Features {
         is_diskless: fault == DiskFault::FillAll,
         ..tiered(seed)
@@ -91,18 +94,27 @@ fn fill_disks(fault: DiskFault, bug: Option<Mutant>) -> Result<TieringStats, Str
 
 #[test]
 fn all_properties_hold_while_hybrid_topics_fill_the_disks() {
-    let stats = fill_disks(DiskFault::Shrink, None).unwrap_or_else(|report| panic!("{report}"));
-    assert!(stats.evicted_bytes > 0, "{stats:?}");
+    // A history may leave the disks more room than its clients use.
+    let has_evicted = |seed| {
+        let stats = fill_disks(seed, DiskFault::Shrink, None);
+        stats
+            .unwrap_or_else(|report| panic!("{report}"))
+            .evicted_bytes
+            > 0
+    };
+    assert!((SMALL_CLUSTER_SEED..SMALL_CLUSTER_SEED + CLUSTER_HISTORIES_MAX).any(has_evicted));
 }
 
 #[test]
 fn all_properties_hold_while_one_disk_stays_full() {
-    fill_disks(DiskFault::FillAll, None).unwrap_or_else(|report| panic!("{report}"));
+    fill_disks(SMALL_CLUSTER_SEED, DiskFault::FillAll, None)
+        .unwrap_or_else(|report| panic!("{report}"));
 }
 
 #[test]
 fn history_detects_a_partition_that_stays_unwritable() {
     let report = fill_disks(
+        SMALL_CLUSTER_SEED,
         DiskFault::FillAll,
         Some(Mutant::OnlyOwnPartitionsReconciled),
     )

@@ -217,7 +217,9 @@ impl<'a> PartitionChange<'a> {
         let edited = self.draft.clone();
         let leader = self.elect();
 
-        if leader.is_some_and(|id| id != current && self.needs_resignation_for(id)) {
+        // A leader from outside the ISR is not following, so there is nobody to hand over to.
+        let successor = leader.filter(|id| *id != current && edited.isr.contains(id));
+        if successor.is_some_and(|id| self.needs_resignation_for(id)) {
             self.draft = edited;
             self.keep_leader();
             self.draft.is_handing_over = true;
@@ -241,7 +243,6 @@ impl<'a> PartitionChange<'a> {
         self.brokers.can_report
             && self.brokers.is_unfenced(current)
             && self.incomplete != Some(current)
-            && self.old.isr.contains(&successor)
             && !self.is_successor(successor)
     }
 

@@ -78,6 +78,24 @@ impl ReportRound {
         self.logs.retain(|(id, _)| *id != broker_id);
     }
 
+    /// Returns the candidates that have not reported.
+    pub(super) fn absent(&self, state: &PartitionState) -> BrokerIds {
+        let mut absent = candidates(state);
+        absent.retain(|id| self.log(*id).is_none());
+        absent
+    }
+
+    /// Returns whether only replicas that are down keep an eligible one from being elected.
+    pub(super) fn awaits_only_stopped_replicas(
+        &self,
+        state: &PartitionState,
+        brokers: &ActiveBrokers,
+    ) -> bool {
+        self.count_reports(eligible_replicas(state)) > 0
+            && !self.absent(state).iter().any(|id| brokers.is_live(*id))
+            && !self.has_enough_copies(state, brokers)
+    }
+
     fn count_reports(&self, ids: &[i32]) -> usize {
         ids.iter().filter(|id| self.log(**id).is_some()).count()
     }

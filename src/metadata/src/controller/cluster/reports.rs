@@ -21,7 +21,8 @@ use super::partition_change::PartitionChange;
 use super::report_round::{REPORT_WAIT_MAX, ReportRound};
 use super::{PendingStates, Records};
 use crate::replica_report::{
-    LogSummary, REPORTS_MAX, ReplicaReport, ReplicaStatus, ReportRequest, SUMMARY_EPOCHS_MAX,
+    ElectionNotices, LogSummary, REPORTS_MAX, ReplicaReport, ReplicaStatus, ReportRequest,
+    SUMMARY_EPOCHS_MAX,
 };
 use crate::{Controller, MetadataImage, NO_LEADER, PartitionState, Topic};
 
@@ -48,9 +49,8 @@ pub(super) struct Reports {
     rounds: RedBlackTreeMapSync<TopicIdPartition, ReportRound>,
     /// The deadlines of the rounds. An entry can outlive its round, and then has no effect.
     deadlines: RedBlackTreeSetSync<(Duration, TopicIdPartition)>,
-    /// The partitions whose leader was just elected on one copy. See
-    /// [`Controller::take_unconfirmed_elections`].
-    unconfirmed: Vec<String>,
+    /// See [`Controller::take_election_notices`].
+    notices: ElectionNotices,
 }
 
 /// Returns the brokers whose reports a partition needs in `state`.
@@ -119,7 +119,10 @@ impl Reports {
                     && let Some(round) = self.rounds.get(&partition)
                 {
                     if new.leader != NO_LEADER && round.rests_on_one_copy(old) {
-                        self.unconfirmed.push(format!("{}-{index}", topic.name));
+                        self.notices
+                            .unconfirmed
+                            .push(format!("{}-{index}", topic.name));
+                        self.notices.absent_brokers.extend(round.absent(old));
                     }
                     self.rounds.remove_mut(&partition);
                 }
@@ -205,6 +208,23 @@ impl Reports {
         self.missing.remove_mut(&(id, partition));
     }
 
+    /// Adds a notice if a partition has begun to wait for replicas that are down.
+    fn note_wait(
+        &mut self,
+        topic: &Topic,
+        partition: TopicIdPartition,
+        state: &PartitionState,
+        brokers: &ActiveBrokers,
+    ) {
+        if let Some(round) = self.rounds.get(&partition)
+            && round.awaits_only_stopped_replicas(state, brokers)
+        {
+            let name = format!("{}-{}", topic.name, partition.index);
+            self.notices.waiting.push(name);
+            self.notices.absent_brokers.extend(round.absent(state));
+        }
+    }
+
     /// Removes and returns some of the partitions whose deadline has passed.
     fn take_overdue(&mut self, now: Duration) -> Vec<TopicIdPartition> {
         let mut overdue = Vec::new();
@@ -220,10 +240,9 @@ impl Reports {
 }
 
 impl Controller {
-    /// Returns the names of the partitions that have elected a leader on one restarted copy of the
-    /// log since the last call. Nothing has confirmed that this copy has all committed records.
-    pub fn take_unconfirmed_elections(&mut self) -> Vec<String> {
-        std::mem::take(&mut self.control_mut().reports.unconfirmed)
+    /// Returns the elections that have lacked a report since the last call.
+    pub fn take_election_notices(&mut self) -> ElectionNotices {
+        std::mem::take(&mut self.control_mut().reports.notices)
     }
 
     /// Returns whether a broker still leads a partition that is handing over.
@@ -294,6 +313,9 @@ impl Controller {
             }
             if let Some(new) = change.build() {
                 pending.set(topic, request.partition, new);
+            } else {
+                let reports = &mut self.control_mut().reports;
+                reports.note_wait(topic, partition, state, &brokers);
             }
         }
         self.write_pending(pending, records);

@@ -309,7 +309,7 @@ fn new_level_is_usable_only_after_every_broker_supports_it_and_it_is_finalized()
     cluster.call(raise).unwrap();
     cluster.create(topic(TEST_LEVEL_TOPIC, 1, 1)).unwrap();
     let error = cluster.register(identity(3), true).unwrap_err().to_string();
-    assert!(error.contains("does not support level 2"), "{error}");
+    assert!(error.contains("does not support level 3"), "{error}");
 }
 
 #[test]

@@ -44,7 +44,18 @@ impl History {
         if restart == Restart::EmptyDisk && replicas.len() > 1 && replicas.contains(&id) {
             self.lost.insert(id);
         }
+        self.update_logs();
         self.cluster.restart(id, restart);
+    }
+
+    /// Makes the brokers with all committed records report longer logs than the others.
+    fn update_logs(&mut self) {
+        let log = |id| LogSummary {
+            end_offset: self.complete.contains(&id).into(),
+            has_been_in_sync: true,
+            ..LogSummary::default()
+        };
+        self.cluster.logs = (1..=BROKERS).map(|id| (id, log(id))).collect();
     }
 
     /// Has the leader add a replica to the ISR, or remove it.
@@ -70,6 +81,7 @@ impl History {
 
     /// Takes a random step. Returns whether it requested an unclean election.
     fn step(&mut self) -> bool {
+        self.update_logs();
         let id = self.broker();
         let coin = self.below(4) == 0;
         match self.below(32) {
@@ -125,7 +137,7 @@ impl History {
                 && !new.lost_replicas.contains(id)
         };
         let is_fallback = old.isr.is_empty()
-            && new.leader == old.last_known_leader
+            && old.last_known_leader != NO_LEADER
             && !old.elr.iter().any(is_eligible);
         if new.leader != NO_LEADER && (was_unclean || is_fallback) {
             assert!(

@@ -81,7 +81,13 @@ fn longest_log_leads_in_every_start_order() {
                 ![NO_LEADER, damaged].contains(&leader),
                 "{damaged} {order:?}"
             );
-            assert!(cluster.controller.take_unconfirmed_elections().is_empty());
+            assert!(
+                cluster
+                    .controller
+                    .take_election_notices()
+                    .unconfirmed
+                    .is_empty()
+            );
         }
     }
 }
@@ -117,7 +123,9 @@ fn election_on_one_restarted_copy_waits_and_is_reported() {
     assert_eq!(cluster.state().leader, NO_LEADER);
     cluster.advance(100, &[2]);
     cluster.assert_partition(2, &[2], &[3]);
-    assert_eq!(cluster.controller.take_unconfirmed_elections(), ["t-0"]);
+    let notices = cluster.controller.take_election_notices();
+    assert_eq!([notices.waiting, notices.unconfirmed], [["t-0"], ["t-0"]]);
+    assert_eq!(notices.absent_brokers, [1, 3].into());
 }
 
 #[test]
@@ -184,6 +192,15 @@ fn every_voluntary_change_waits_for_a_successor_that_has_caught_up() {
         assert_eq!((state.leader, state.is_handing_over), (3, false), "{index}");
         assert_eq!(cluster.heartbeat(1).report_requests, None);
     }
+}
+
+#[test]
+fn successor_that_has_just_joined_the_isr_waits_for_the_resignation() {
+    let mut cluster = Cluster::with_slow_leaders();
+    cluster.reassign(Some(&[4, 2, 3])).unwrap();
+    assert_eq!(cluster.alter_isr(&[1, 2, 3, 4]).unwrap().leader, 1);
+    cluster.resign(1, &[2, 3, 4]);
+    cluster.assert_partition(4, &[2, 3, 4], &[]);
 }
 
 #[test]
