@@ -16,7 +16,7 @@ use futures_util::future::select;
 use tailwater_broker::Broker;
 use tailwater_client::{Address, Error as ClientError};
 use tailwater_partition::PeerStatus;
-use tailwater_raft::{MemberStatus, QuorumStatus};
+use tailwater_raft::MemberStatus;
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{
     ClockReading, Instant, ShardId, Task, host_clock_ms, now, sleep_until, spawn, timeout,
@@ -33,6 +33,8 @@ const CONNECT_INTERVAL: Duration = Duration::from_millis(250);
 const SAMPLES: usize = 3;
 /// Shorter round trips count as zero, because the default timeouts allow for them.
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(25);
+/// The time after a node's exit in which Raft does not allow for this node's delays.
+const FAILOVER_PERIOD: Duration = Duration::from_secs(2);
 /// The time without a response after which a node is unreachable.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
@@ -60,6 +62,11 @@ impl Observations {
         shortest
             .filter(|shortest| *shortest >= ROUND_TRIP_MIN && self.round_trips.len() == SAMPLES)
             .unwrap_or_default()
+    }
+
+    fn has_just_exited(&self) -> bool {
+        let is_recent = |at: Instant| at.elapsed() < FAILOVER_PERIOD;
+        self.is_refusing && self.disconnected_at.is_some_and(is_recent)
     }
 
     fn record_response(&mut self, sent_at: Instant, unix_ms: i64) {
@@ -100,9 +107,7 @@ pub(crate) async fn run(quorum: Rc<Quorum>, connector: PeerConnector, broker: Br
     let mut clocks = ClockComparison::new(now());
     loop {
         // Start and stop the watchers to match the current members.
-        let raft_status = quorum.raft.status();
-        let has_leader_exited = has_leader_exited(&raft_status, &peers);
-        let members = raft_status.members;
+        let members = quorum.raft.status().members;
         let addresses = monitor.addresses(&members);
         peers.retain(|id, peer| addresses.get(id) == Some(&peer.addresses));
         for (id, addresses) in addresses {
@@ -111,8 +116,8 @@ pub(crate) async fn run(quorum: Rc<Quorum>, connector: PeerConnector, broker: Br
                 .or_insert_with(|| monitor.start(id, addresses));
         }
 
-        // Adapt Raft's timeouts to the slowest voter, and to this node's own delays. A leader that
-        // has exited is not merely late, so its successor is elected as fast as ever.
+        // Adapt Raft's timeouts to the slowest voter, and to this node's own delays. A node that
+        // has exited is not merely late, so its failover is as fast as ever.
         let voters = members
             .iter()
             .filter(|status| status.is_voter)
@@ -122,7 +127,8 @@ pub(crate) async fn run(quorum: Rc<Quorum>, connector: PeerConnector, broker: Br
             .iter()
             .filter_map(|id| Some(peers.get(id)?.observations.borrow().round_trip()));
         let mut delay = 2 * round_trips.max().unwrap_or_default();
-        if !has_leader_exited {
+        let mut observations = peers.values().map(|peer| peer.observations.borrow());
+        if !observations.any(|seen| seen.has_just_exited()) {
             delay = delay.max(quorum.delays.longest());
         }
         quorum.raft.tolerate_delay(delay);
@@ -149,14 +155,6 @@ pub(crate) async fn run(quorum: Rc<Quorum>, connector: PeerConnector, broker: Br
         let changed = pin!(quorum.raft.changed());
         _ = timeout(PING_INTERVAL, select(observed, changed)).await;
     }
-}
-
-/// Returns whether the last Raft leader refuses connections, and has no successor yet.
-fn has_leader_exited(status: &QuorumStatus, peers: &BTreeMap<i32, Peer>) -> bool {
-    let last_contact = status.last_leader_contact.map(|contact| contact.leader);
-    let leader = status.leader.or(last_contact);
-    let peer = leader.and_then(|leader| peers.get(&leader.node_id));
-    peer.is_some_and(|peer| peer.observations.borrow().is_refusing)
 }
 
 /// Combines the observations of all other nodes. `voters` includes this node if it votes.

@@ -84,7 +84,7 @@ impl Replica {
                 partition = %partition.name(),
                 first_offset = end,
                 last_offset = acknowledged_end - 1,
-                "truncated records that this node may have acknowledged; those with acks=1 are lost"
+                "truncated records that this node may have acknowledged; any that it did are lost"
             );
         }
     }

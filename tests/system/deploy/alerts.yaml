@@ -146,6 +146,7 @@ tests:
       - {series: 'up{job="tailwater", instance="a"}', values: 1x120}
       - {series: 'tailwater_corrupt_partitions_total{job="tailwater", instance="a", shard="0"}', values: 0 0 1}
       - {series: 'tailwater_committed_truncations_total{job="tailwater", instance="a", shard="0"}', values: 0 0 1}
+      - {series: 'tailwater_unconfirmed_elections_total{job="tailwater", instance="a", shard="0"}', values: 0 0 1}
       - {series: 'tailwater_peer_storage_mismatches_total{job="tailwater", instance="a", shard="0"}', values: 0 0 1}
     promql_expr_test:
       - expr: *firing
@@ -156,6 +157,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="TailwaterCorruptPartitions"}', value: 1}
           - {labels: '{alertname="TailwaterCommittedRecordsDiscarded"}', value: 1}
+          - {labels: '{alertname="TailwaterUnconfirmedElection"}', value: 1}
           - {labels: '{alertname="TailwaterStorageSettingsDiffer"}', value: 1}
 
   - name: one of two brokers is overloaded

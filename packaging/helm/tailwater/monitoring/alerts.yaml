@@ -124,6 +124,12 @@ groups:
         annotations:
           summary: Broker {{ $labels.instance }} has discarded committed records since it started.
           description: This follows an unclean election or a recovery. Its log names the partitions and offsets.
+      - alert: TailwaterUnconfirmedElection
+        expr: sum by (job, instance) (tailwater_unconfirmed_elections_total{job=~".*tailwater.*"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Controller {{ $labels.instance }} has elected a leader that may lack records.
+          description: No other replica was running to compare logs with. Its log names the partitions.
       - alert: TailwaterStorageSettingsDiffer
         expr: sum by (job) (rate(tailwater_peer_storage_mismatches_total{job=~".*tailwater.*"}[5m])) > 0
         labels: {severity: warning}

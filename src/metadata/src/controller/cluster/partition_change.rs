@@ -319,7 +319,7 @@ impl<'a> PartitionChange<'a> {
         let mut active = self.replicas_by_rack();
         active.retain(|id| self.brokers.health(*id).is_some());
         active.sort_by_key(|id| self.brokers.health(*id));
-        let Some(winner) = round.winner(state, &active) else {
+        let Some(winner) = round.winner(state, self.config, &active) else {
             let may_guess = self.allows_unclean();
             let guess = self.clean_leader().filter(|_| may_guess);
             return guess.or_else(|| self.unclean_leader());

@@ -21,6 +21,7 @@ use std::time::Duration;
 use tailwater_mutant::{self as mutant, Mutant};
 
 use super::brokers::{ActiveBrokers, Health};
+use crate::config::TopicConfig;
 use crate::replica_report::LogSummary;
 use crate::{BrokerIds, PartitionState};
 
@@ -128,7 +129,7 @@ impl ReportRound {
     }
 
     /// Returns whether an election need not wait for a replica that is down: the wait has ended, or
-    /// one damaged log cannot decide the result.
+    /// one damaged log cannot decide the result. Without an ELR, every log may be incomplete.
     pub(super) fn has_enough_copies(
         &self,
         state: &PartitionState,
@@ -136,8 +137,9 @@ impl ReportRound {
     ) -> bool {
         let has_two_of = |ids: &[i32]| self.count_reports(ids) >= ids.len().min(2);
         self.is_overdue(brokers)
+            || self.absent(state).is_empty()
             || self.has_been_in_sync(&state.elr)
-            || (has_two_of(eligible_replicas(state)) && has_two_of(&candidates(state)))
+            || (!state.elr.is_empty() && has_two_of(&state.elr) && has_two_of(&candidates(state)))
     }
 
     /// Returns whether an election now would rest on one restarted copy, although there are others.
@@ -173,9 +175,18 @@ impl ReportRound {
 
     /// Chooses the leader among the `active` replicas, which are in the order of preference.
     /// Returns `None` if none of them is known to have the [required log](Self::required_log).
-    pub(super) fn winner(&self, state: &PartitionState, active: &[i32]) -> Option<i32> {
+    pub(super) fn winner(
+        &self,
+        state: &PartitionState,
+        config: &TopicConfig,
+        active: &[i32],
+    ) -> Option<i32> {
         let eligible = eligible_replicas(state);
         let required = self.required_log(eligible, active)?;
+
+        // Without an ELR, the last leader has restarted and admitted a loss. With `write.caching`
+        // that is only its unsynced end. Otherwise its log may be an old one that has diverged.
+        let may_have_diverged = state.elr.is_empty() && !config.write_caching;
 
         // A log from before an unclean election can disagree with the bucket, which the leader
         // after that election has cut.
@@ -185,7 +196,9 @@ impl ReportRound {
             if eligible.contains(&id) || mutant::is_injected(Mutant::DivergentLogElected) {
                 return !required.is_ahead_of(log);
             }
-            candidates.contains(&id) && log.contains(required) && log.last_epoch() >= reset_epoch
+            let is_better =
+                log.contains(required) || (may_have_diverged && log.is_ahead_of(required));
+            is_better && candidates.contains(&id) && log.last_epoch() >= reset_epoch
         };
 
         // Among equal logs, prefer an eligible replica.

@@ -142,6 +142,21 @@ fn shorter_log_does_not_win_after_a_longer_one_was_reported() {
 }
 
 #[test]
+fn last_leader_that_admits_a_loss_does_not_outrank_a_later_epoch() {
+    let mut cluster = Cluster::with_topic();
+    cluster.configure("t", MIN_ISR, Some("1")).unwrap();
+    (1..=3).for_each(|id| cluster.fence(id));
+    let intact = || log(&[(0, 0), (1, 100)], 1000);
+    cluster.logs = [(1, intact()), (2, intact()), (3, log(&[(0, 0)], 102))].into();
+    cluster.restart(3, Restart::Unclean);
+    cluster.heartbeat(3);
+    cluster.start(1);
+    cluster.assert_partition(NO_LEADER, &[], &[]);
+    cluster.start(2);
+    cluster.assert_partition(1, &[1], &[]);
+}
+
+#[test]
 fn restart_discards_a_report_and_a_new_controller_asks_again() {
     let mut cluster = Cluster::crashed([1, 2, 3].map(|_| log(&[(0, 0)], 100)));
     cluster.start(2);
