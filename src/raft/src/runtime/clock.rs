@@ -4,11 +4,16 @@
 //! a scale of 3, openraft sees 150 ms pass in 450 ms.
 
 use std::cell::Cell;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tailwater_shards::{Instant, now, shard_local};
+use tailwater_shards::{Instant, now, shard_local, sleep_until};
 
 use super::SignedInstant;
+
+/// The shortest step of a [`Sleep`] on a slow clock.
+const SLEEP_STEP_MIN: Duration = Duration::from_millis(20);
 
 /// A linear mapping between the shard's time and openraft's.
 #[derive(Clone, Copy)]
@@ -65,5 +70,39 @@ impl Clock {
         let shard_elapsed_ns = raft_elapsed_ns.saturating_mul(self.scale.into());
         let shard_ns = self.shard_ns.saturating_add(shard_elapsed_ns);
         Instant::from_nanos(shard_ns.max(0).cast_unsigned())
+    }
+}
+
+/// A timer that follows the [`Clock`] when its scale changes. It sleeps in steps, none of which
+/// would pass the deadline if the clock returned to its normal speed.
+pub(crate) struct Sleep {
+    deadline: SignedInstant,
+    step: tailwater_shards::Sleep,
+}
+
+impl Sleep {
+    pub(super) fn until(deadline: SignedInstant) -> Self {
+        let clock = Clock::current();
+        let now = now();
+        let left = clock.to_shard(deadline) - now;
+        let step = (left / clock.scale).max(SLEEP_STEP_MIN).min(left);
+        Self {
+            deadline,
+            step: sleep_until(now + step),
+        }
+    }
+}
+
+impl Future for Sleep {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        loop {
+            ready!(Pin::new(&mut self.step).poll(cx));
+            if Clock::current().to_shard(self.deadline) <= now() {
+                return Poll::Ready(());
+            }
+            *self = Self::until(self.deadline);
+        }
     }
 }

@@ -20,9 +20,10 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::lock::{Mutex, MutexGuard};
 use openraft::async_runtime as rt;
-use tailwater_shards::{Elapsed, Instant, Sleep, Task, TaskPanicked, random_u64};
+use tailwater_shards::{Elapsed, Instant, Task, TaskPanicked, random_u64};
 
 pub(crate) use self::clock::Clock;
+use self::clock::Sleep;
 
 /// The runtime. It has no state, because the shard's functions act on the current shard.
 #[derive(Debug)]
@@ -46,11 +47,11 @@ impl rt::AsyncRuntime for ShardRuntime {
     }
 
     fn sleep(duration: Duration) -> Sleep {
-        tailwater_shards::sleep_until(tailwater_shards::now() + Clock::scaled(duration))
+        Sleep::until(<SignedInstant as rt::Instant>::now() + duration)
     }
 
     fn sleep_until(deadline: SignedInstant) -> Sleep {
-        tailwater_shards::sleep_until(deadline.into())
+        Sleep::until(deadline)
     }
 
     fn timeout<R, F: Future<Output = R>>(duration: Duration, future: F) -> Timeout<F> {

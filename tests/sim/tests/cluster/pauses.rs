@@ -228,3 +228,20 @@ fn pauses_of_the_whole_host_move_nothing() {
         cluster.require(leader_epoch(&cluster) == epoch, "the leader stays");
     }
 }
+
+/// A pause lengthens the timeouts, but a process that has exited is not merely late.
+#[test]
+fn crash_after_a_shared_pause_fails_over_as_fast_as_ever() {
+    let (mut cluster, _producer, _) = start_with_leader(true);
+    cluster.node_ids().for_each(|node| cluster.pause(node));
+    cluster.run_for(ms(4000));
+    cluster.node_ids().for_each(|node| cluster.resume(node));
+    cluster.run_for(ms(2000));
+
+    let controller = cluster.controller();
+    cluster.kill(controller);
+    cluster.wait_until("the controller is fenced", ms(1000), |cluster| {
+        let state = cluster.partition_state(TOPIC, 0);
+        state.is_some_and(|state| !state.isr.contains(&controller))
+    });
+}
