@@ -42,11 +42,13 @@ pub(crate) fn transaction_commits_completely_after_its_followers_lose_power() {
     cluster.wait_for_isr(TOPIC, 0, &[]);
     cluster.start(B);
     cluster.start(C);
+
+    // Commit first, because the election waits for A until the transaction would have timed out.
+    producer.end(&mut cluster, true);
     let leader = cluster.wait_for_leader(TOPIC, 0, &[A]);
     let has_lost_tail = cluster.view(leader).log_end < end;
     cluster.require(has_lost_tail, "the new leader has lost cached records");
 
-    producer.end(&mut cluster, true);
     for (partition, expected) in [(OTHER, 1), (PARTITION, WRITES)] {
         wait_for_markers(&mut cluster, partition);
         let values = cluster.values(partition);
