@@ -57,7 +57,7 @@ use crate::checkpoint::checkpointer::{CheckpointKind, checkpoint, covers_metadat
 use crate::config::BLOCK;
 use crate::error::StorageError;
 use crate::ids::TopicPartition;
-use crate::log::{Log, WalExtent};
+use crate::log::{Log, ReadBack, WalExtent};
 use crate::segment::writer::{entry_body, flush_segments, remove_segment};
 use crate::storage::StorageShard;
 use crate::wal::file::WalFile;
@@ -382,8 +382,11 @@ async fn move_out_live_data(
     let mut round = RelocationRound::default();
     let mut yield_budget = YieldBudget::default();
     let mut has_closed_rest = false;
+    let log_refs: Vec<&Log> = logs.iter().collect();
+    let mut read_back = ReadBack::new(&shared.config, &log_refs, &is_old);
     for (index, log) in logs.iter().enumerate() {
         yield_budget.spend(1).await;
+        let _loaded = read_back.next().await;
         if shared.stopping.get() {
             return Err(StorageError::ShuttingDown);
         }

@@ -31,8 +31,8 @@
 //! | [`ObserverSlot`] | the partition's callbacks, or the recovered producer state |
 //!
 //! [`Log`] coordinates them, in one module per activity: `append`, `bypass`, `listener` (WAL
-//! completions), `wait`, `read`, `read_ahead`, `scan`, `scrub`, `timestamps`, `truncate`,
-//! `shorten`, `moving`, `remote` and `maintenance`.
+//! completions), `wait`, `read`, `read_ahead`, `read_back`, `scan`, `scrub`, `timestamps`,
+//! `truncate`, `shorten`, `moving`, `remote` and `maintenance`.
 //!
 //! Invariant: every byte from the start of the first segment to the log end offset is in the
 //! durable part of a segment file, in the tail, or queued for a WAL batch or the bypass.
@@ -53,6 +53,7 @@ mod observer;
 mod offsets;
 mod read;
 mod read_ahead;
+mod read_back;
 mod recovered;
 mod remote;
 mod retention;
@@ -86,6 +87,7 @@ pub use self::observer::{CheckpointScope, LastBatches, LogObserver, ProducerPiec
 use self::offsets::LogOffsets;
 pub use self::read_ahead::Prefetch;
 pub(crate) use self::read_ahead::ReadAhead;
+pub(crate) use self::read_back::ReadBack;
 pub(crate) use self::recovered::{RecoveredExtent, RecoveredExternal, RecoveredLog};
 pub(crate) use self::remote::RemoteCheckpoint;
 use self::remote::RemoteState;

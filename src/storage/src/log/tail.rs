@@ -207,6 +207,15 @@ impl Tail {
         }
     }
 
+    /// Gives the extent at `base` its records, until [`Self::evict_memory`] is called with `lsn`.
+    pub(crate) fn set_memory(&mut self, base: i64, lsn: u64, mem: Bytes) {
+        if let Some(index) = self.index_of(base) {
+            let extent = &mut self.extents[index];
+            extent.lsn = lsn;
+            extent.mem = Some(mem);
+        }
+    }
+
     /// Calls `change` on each unflushed extent.
     pub(crate) fn change_unflushed(&mut self, mut change: impl FnMut(&mut WalExtent)) {
         let begin = self.extents.partition_point(|extent| extent.in_segment);

@@ -311,6 +311,8 @@ pub(crate) async fn collect_pieces(
     mut at: u64,
     end: u64,
 ) -> Result<Option<Vec<Bytes>>, StorageError> {
+    let _loaded = log.read_back(segment_base, at..end).await;
+
     // Take the bytes from the log's extents, from memory if possible and otherwise from the WAL.
     // The WAL has only the last block of an external extent. That is enough, because the bypass has
     // made the earlier blocks durable in the segment file.

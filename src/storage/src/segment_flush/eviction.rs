@@ -1,19 +1,16 @@
 //! Flushes records shortly before the tail cache would evict them.
 //!
 //! To *flush* a log is to copy its records from the write-ahead log (WAL) to its segment file. The
-//! flush takes them from the *tail cache* if it can. Otherwise it reads them back from the WAL, one
-//! *extent* (a log's records in one WAL batch) at a time and in whole blocks, which for small
-//! extents costs several times their size. With thousands of active logs, none has enough data for
-//! a flush of its own before that happens.
+//! flush takes them from the *tail cache* if it can. Otherwise it [reads its
+//! *extents*](crate::log::ReadBack) (a log's records in one WAL batch) back from the WAL, which for
+//! small extents costs several times their size. With thousands of active logs, none has enough
+//! data for a flush of its own before that happens.
 //!
 //! The cache therefore reports a *horizon*: an LSN (byte position in the WAL) up to which it will
 //! soon evict. The logs with unflushed extents up to the horizon are flushed. A flush leaves a
 //! log's last partial block behind, so old extents in that block are copied within the cache.
 //!
 //! All of this is only an optimization. An extent that is evicted anyway is read from the WAL.
-//!
-//! Reading a WAL file in sequence when it is freed would read every evicted byte, and need the
-//! memory that the cache lacked.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;

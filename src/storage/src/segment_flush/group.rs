@@ -19,6 +19,7 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tailwater_shards::mutant::{self, Mutant};
@@ -26,7 +27,7 @@ use tailwater_shards::{File, IoClass, OpenOptions, dir};
 
 use super::{CONCURRENT_FLUSHES_MAX, ignore_offline};
 use crate::error::StorageError;
-use crate::log::{FlushRange, Log};
+use crate::log::{FlushRange, Log, ReadBack};
 use crate::segment::locks::SegmentLock;
 use crate::segment::log_path;
 use crate::segment::writer::{open_unsynced, write_index_unsynced, write_range};
@@ -63,16 +64,20 @@ pub(super) async fn flush_in_groups(
     shared: &StorageShard,
     logs: &[&Log],
 ) -> Result<usize, StorageError> {
+    let mut read_back = ReadBack::new(&shared.config, logs, &|_| true);
     let mut handled = 0;
     while logs.len() - handled >= GROUP_LOGS_MIN && !shared.stopping.get() {
-        handled += flush_group(shared, &logs[handled..]).await?;
+        handled += flush_group(shared, &mut read_back).await?;
     }
     Ok(handled)
 }
 
-/// Flushes the first logs as one group, and returns how many logs it handled. If some segment
+/// Flushes the next logs as one group, and returns how many logs it handled. If some segment
 /// writes fail, completes the others before it returns the first error.
-async fn flush_group(shared: &StorageShard, logs: &[&Log]) -> Result<usize, StorageError> {
+async fn flush_group(
+    shared: &StorageShard,
+    logs: &mut ReadBack<'_>,
+) -> Result<usize, StorageError> {
     let _permit = shared.flush_permit().await;
     let lock_waits_at_start = shared.segment_locks.waits();
 
@@ -85,11 +90,20 @@ async fn flush_group(shared: &StorageShard, logs: &[&Log]) -> Result<usize, Stor
     };
 
     // Write each log's range, without an fsync. The first log is always handled.
-    let group = logs.iter().take(GROUP_LOGS_MAX).enumerate();
-    let mut writes =
-        stream::iter(group.take_while(|(index, _)| *index == 0 || !should_end_early()))
-            .map(|(_, log)| write(shared, log))
-            .buffer_unordered(CONCURRENT_FLUSHES_MAX);
+    let should_end_early = &should_end_early;
+    let group = stream::unfold((logs, 0), |(logs, index)| async move {
+        if index == GROUP_LOGS_MAX || (index > 0 && should_end_early()) {
+            return None;
+        }
+        let loaded = logs.next().await?;
+        Some((loaded, (logs, index + 1)))
+    });
+    let writes = group.map(|loaded| async move {
+        let written = write(shared, loaded.log).await;
+        drop(loaded);
+        written
+    });
+    let mut writes = pin!(writes.buffer_unordered(CONCURRENT_FLUSHES_MAX));
     let mut handled = 0;
     let mut written = Vec::new();
     let mut result = Ok(());

@@ -88,9 +88,10 @@ pub(crate) struct WalExtent {
     /// that entry's body.
     pub(crate) external_body_len: Option<NonZeroU16>,
     /// The LSN under which the tail cache has `mem`. It is that of the WAL batch, unless the
-    /// records were [copied within the cache](super::Wal::recache).
+    /// records were [copied within the cache](super::Wal::recache) or
+    /// [read back](crate::log::ReadBack).
     pub(crate) lsn: u64,
-    /// The records, while they are in the tail cache.
+    /// The records, while they are in the tail cache or read back.
     pub(crate) mem: Option<Bytes>,
     /// Whether the extent is completely and durably flushed to its segment, so that its WAL copy is
     /// no longer needed.

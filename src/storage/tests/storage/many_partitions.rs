@@ -163,6 +163,82 @@ fn many_active_logs_are_flushed_from_memory() {
     }
 }
 
+/// The reads from the WAL that it took to move tiny records out of it.
+#[derive(Debug)]
+struct ReadBackCost {
+    records: u64,
+    reads: u64,
+    read_bytes: u64,
+    wal_bytes: u64,
+}
+
+/// Appends one tiny record to every log in each request, with a cache that holds less than a block
+/// of each log. Then turns the WAL over with another log's records.
+fn read_back_cost(partitions: usize, requests: u64, memory_bytes: usize) -> ReadBackCost {
+    let config = StorageConfig {
+        memory_bytes,
+        bypass_bytes_min: 96 << 10,
+        relocate_below_bytes: 64 << 10,
+        segment_flush_bytes: 64 << 10,
+        ..config(2 << 20)
+    };
+    solo(
+        &mut Simulation::new(5),
+        &config,
+        move |started| async move {
+            // The order of the logs in the WAL differs from the order in which they are flushed.
+            let shuffled = (0..partitions).map(|index| index * 37 % partitions);
+            let logs: Vec<Log> = shuffled.map(|index| started.log(index as i32)).collect();
+            until_files_are_ready().await;
+            for _ in 0..requests {
+                request(&started, &logs, |_| 1).await;
+            }
+            let wal_bytes = io_stats().class(IoClass::Wal).bytes_written;
+
+            // These appends are slow enough to be flushed from memory, so they add no reads.
+            let other = [started.log(partitions as i32)];
+            for _ in 0..config.wal_bytes / (64 << 10) {
+                request(&started, &other, |_| 64 << 10).await;
+                sleep(Duration::from_millis(200)).await;
+            }
+            started.storage.check_invariants();
+            let stats = io_stats();
+            let cost = ReadBackCost {
+                records: partitions as u64 * requests,
+                reads: stats.class(IoClass::TailRead).reads,
+                read_bytes: stats.class(IoClass::TailRead).bytes_read,
+                wal_bytes,
+            };
+
+            for log in &logs {
+                assert_eq!(read_all(log).await.len() as u64, requests);
+            }
+            cost
+        },
+    )
+}
+
+#[test]
+fn evicted_records_of_many_logs_are_flushed_with_shared_reads() {
+    let cost = read_back_cost(200, 200, 2 << 20);
+    assert!((1..cost.records / 10).contains(&cost.reads), "{cost:?}");
+    assert!(cost.read_bytes < 5 * cost.wal_bytes, "{cost:?}");
+}
+
+#[test]
+fn evicted_records_of_many_logs_are_relocated_with_shared_reads() {
+    let cost = read_back_cost(200, 20, 2 << 20);
+    assert!((1..cost.records / 10).contains(&cost.reads), "{cost:?}");
+    assert!(cost.read_bytes < 5 * cost.wal_bytes, "{cost:?}");
+}
+
+#[test]
+fn evicted_records_of_one_log_are_flushed_with_shared_reads() {
+    // These logs are too few for a group.
+    let cost = read_back_cost(10, 400, 128 << 10);
+    assert!((1..cost.records / 5).contains(&cost.reads), "{cost:?}");
+}
+
 /// Gives the logs tails that are below one block, and together too large to relocate. Then appends
 /// more than the WAL can take without freeing their file.
 async fn close_tails(started: &Started, logs: &[Log], on_durable: impl FnOnce()) {
