@@ -11,7 +11,8 @@
 //!
 //! When log A has evicted extents, [`ReadBack`] therefore also loads those of the logs that follow
 //! it, up to a memory limit. It sorts them by WAL position, and merges neighbours into one read.
-//! The extents keep their records, as if they were cached, until their [`LoadedExtents`] is dropped.
+//! The extents keep their records, as if they were cached, until their [`LoadedExtents`] is
+//! dropped.
 //!
 //! This is only an optimization. An extent that cannot be read or is invalid stays evicted, and
 //! [`Log::read_extent`] then reports the error.
