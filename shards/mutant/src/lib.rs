@@ -170,6 +170,9 @@ mutant! {
     /// Injected bug (replication): a Raft member accepts requests that are addressed to an earlier
     /// copy of its log.
     RaftTargetNotChecked,
+    /// Injected bug (replication): a restarted voter stands for election without comparing its
+    /// metadata log with those of the other voters.
+    FirstElectionIgnoresVoters,
     /// Injected bug (replication): a node that is restored from a backup keeps its Raft identity,
     /// and thus its vote.
     RestoredNodeKeepsRaftIdentity,

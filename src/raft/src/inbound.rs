@@ -34,6 +34,7 @@ use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{Instant, now};
 
+use crate::first_election::FirstElection;
 use crate::machine::Machine;
 use crate::message::{Body, Request, Response, SnapshotChunk, TERM_STEP_MAX};
 use crate::runtime::ShardRuntime;
@@ -80,6 +81,7 @@ pub(crate) struct Inbound {
     raft: Raft,
     log: LogStore,
     machine: Machine,
+    first_election: Rc<FirstElection>,
     /// Held from the check of a request against the log until openraft has the request, so that no
     /// other request changes the log in between.
     log_lock: Semaphore,
@@ -93,11 +95,17 @@ pub(crate) struct Inbound {
 }
 
 impl Inbound {
-    pub(crate) fn new(raft: Raft, log: LogStore, machine: Machine) -> Self {
+    pub(crate) fn new(
+        raft: Raft,
+        log: LogStore,
+        machine: Machine,
+        first_election: Rc<FirstElection>,
+    ) -> Self {
         Inbound {
             raft,
             log,
             machine,
+            first_election,
             log_lock: Semaphore::new(1),
             transfer: RefCell::new(None),
             last_leader_contact: Cell::new(None),
@@ -196,6 +204,7 @@ impl Inbound {
             at: now(),
         };
         self.last_leader_contact.set(Some(contact));
+        self.first_election.record_other_leader();
     }
 
     /// Rejects the second of two concurrent requests from different leaders of one term.

@@ -25,6 +25,7 @@
 //! after it has applied an entry of its own term.
 
 mod encoding;
+mod first_election;
 mod inbound;
 mod machine;
 mod message;

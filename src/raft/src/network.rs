@@ -31,6 +31,7 @@ use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{AsyncRuntime, LogIdOptionExt, RaftNetworkFactory, RaftNetworkV2};
 use tailwater_shards::{Instant, now};
 
+use crate::first_election::FirstElection;
 use crate::message::{Body, Request, Response, SnapshotChunk, TERM_STEP_MAX};
 use crate::runtime::{Clock, ShardRuntime, without_timeout};
 use crate::storage::LogStore;
@@ -74,6 +75,7 @@ struct Shared {
     transport: Rc<dyn Transport>,
     config: RaftConfig,
     log: LogStore,
+    first_election: Rc<FirstElection>,
     metrics: OnceCell<WatchReceiverOf<Types, Metrics>>,
     /// At most one idle connection per member for elections, for which openraft creates a new
     /// [`Peer`] each time.
@@ -90,9 +92,14 @@ impl Network {
             transport,
             config,
             log,
+            first_election: Rc::new(FirstElection::new()),
             metrics: OnceCell::new(),
             idle: RefCell::default(),
         }))
+    }
+
+    pub(crate) fn first_election(&self) -> &Rc<FirstElection> {
+        &self.0.first_election
     }
 
     /// Sets the source of the members' current addresses and progress.
@@ -262,6 +269,16 @@ impl Peer {
         }
     }
 
+    /// Returns the voters other than this member.
+    fn other_voters(&self) -> Vec<MemberId> {
+        let Some(metrics) = self.network.metrics.get() else {
+            return Vec::new();
+        };
+        let metrics = metrics.borrow_watched();
+        let voters = metrics.membership_config.voter_ids();
+        voters.filter(|id| *id != self.network.log.id()).collect()
+    }
+
     /// Returns whether the member has acknowledged the entry `id` to this leader.
     fn has_acknowledged(&self, id: LogId) -> bool {
         self.network.metrics.get().is_some_and(|metrics| {
@@ -388,8 +405,16 @@ impl RaftNetworkV2<Types> for Peer {
         // A pre-vote names the next term, which this member has not started.
         let last = request.last_log_id;
         let term = request.vote.leader_id.term - 1;
-        self.call_election(request.vote, term, Body::PreVote { last })
-            .await
+        let response = self
+            .call_election(request.vote, term, Body::PreVote { last })
+            .await?;
+
+        let first_election = &self.network.first_election;
+        first_election.record_report(self.member.id, response.last_log_id);
+        if response.vote_granted && !first_election.may_stand(last, &self.other_voters()) {
+            return Err(Failure::from_string("waiting for the other voters' logs").into());
+        }
+        Ok(response)
     }
 
     async fn full_snapshot(

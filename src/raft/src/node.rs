@@ -130,10 +130,12 @@ impl RaftNode {
             running.map_err(|fatal| stop_reason(&fatal))?;
             network.set_metrics(raft.metrics());
 
+            let first_election = network.first_election().clone();
+            let inbound = Inbound::new(raft.clone(), log.clone(), machine.clone(), first_election);
             let node = RaftNode(Rc::new(Shared {
                 config,
                 metrics: raft.metrics(),
-                inbound: Rc::new(Inbound::new(raft.clone(), log.clone(), machine.clone())),
+                inbound: Rc::new(inbound),
                 raft,
                 log,
                 machine,
@@ -189,6 +191,12 @@ impl RaftNode {
         }
         let acknowledged_at = metrics.last_quorum_acked;
         acknowledged_at.map(|at| Instant::from(at.into_inner()))
+    }
+
+    /// Returns the voters for which this member waited in vain after its startup, if it then became
+    /// the first leader that it knows. Later calls return none.
+    pub fn take_absent_voters(&self) -> Vec<MemberId> {
+        self.0.network.first_election().take_absent_voters()
     }
 
     /// Returns this member's identity.
@@ -503,6 +511,9 @@ impl RaftNode {
 
         // openraft can still name this member as the leader when it no longer leads.
         let leads = metrics.state == ServerState::Leader;
+        if leads {
+            self.0.network.first_election().record_victory();
+        }
         let leadership = Leadership {
             term: metrics.current_term,
             leader: metrics

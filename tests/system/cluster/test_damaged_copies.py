@@ -171,6 +171,31 @@ def test_node_from_an_old_snapshot_loses_nothing(cluster, position):
     replicas.compare(cluster)
 
 
+def test_old_snapshot_and_a_voter_that_was_down_wait_for_the_third(cluster):
+    values = [b"%d" % number for number in range(1000)]
+    stale, down, intact = cluster.nodes.values()
+    snapshot = cluster.work / "snapshot"
+    with stale.paused():
+        shutil.copytree(stale.data, snapshot)
+    down.process.kill()
+    down.wait_for_exit()
+
+    cluster.create_topic(TOPIC, 1, factor=2)
+    cluster.produce(TOPIC, values, partition=0)
+    kill_all(cluster)
+    shutil.rmtree(stale.data)
+    snapshot.rename(stale.data)
+
+    comparisons = stale.log.read_text().count("compared metadata logs")
+    stale.start()
+    down.start()
+    cluster.wait("the two voters have met", lambda: stale.log.read_text().count("compared metadata logs") > comparisons)
+    intact.start()
+    cluster.wait_until_replicated()
+
+    assert list(read_after_new_write(cluster).values()) == [*values, b"new"]
+
+
 @pytest.mark.parametrize("part", ["batch_header", "entry_header", "body"])
 def test_standalone_broker_names_the_records_of_a_damaged_last_write(standalone, part):
     standalone.create_topic(TOPIC, 1)

@@ -21,7 +21,7 @@ use tailwater_metadata::{
     BrokerRegistration, Controller, ControllerConfig, ControllerRequest, ControllerResponse,
     MetadataImage, MetadataRecord, MetadataState,
 };
-use tailwater_raft::{LeaderContact, RaftError, RaftNode};
+use tailwater_raft::{LeaderContact, MemberId, RaftError, RaftNode};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::{Notify, Semaphore};
 use tailwater_shards::{Counter, Instant, count_many, now, random_u64, spawn_blocking, timeout};
@@ -200,6 +200,18 @@ impl ActiveController {
     /// See [`Controller::observe`].
     pub(super) fn observe(&self, reports: BTreeMap<i32, LoadReport>) -> Observation {
         self.controller.borrow().observe(reports)
+    }
+
+    /// Passes on which of the `voters` this controller's election has waited for in vain.
+    pub(super) fn set_awaited_voters(&self, voters: &[MemberId], absent: &[MemberId]) {
+        if absent.is_empty() {
+            return;
+        }
+        let present = voters.iter().filter(|id| !absent.contains(id));
+        let present = present.map(|id| id.node_id).collect();
+        let absent = absent.iter().map(|id| id.node_id).collect();
+        let mut controller = self.controller.borrow_mut();
+        controller.set_awaited_voters(present, absent);
     }
 
     /// Runs a change that no request is waiting for.

@@ -551,7 +551,8 @@ impl Quorum {
         // has died.
         let status = self.raft.status();
         let previous_leader_contact = status.last_leader_contact;
-        let voter_count = membership::voters(&status).len();
+        let voters = membership::voters(&status);
+        let voter_count = voters.len();
         let active = Rc::new(ActiveController::new(
             state,
             ControllerConfig {
@@ -560,6 +561,7 @@ impl Quorum {
             voter_count,
             previous_leader_contact,
         ));
+        active.set_awaited_voters(&voters, &self.raft.take_absent_voters());
         self.active.replace(Some(Rc::clone(&active)));
         tracing::info!(term, "this node is now the active controller");
 

@@ -130,7 +130,8 @@ async fn stale_voter_is_elected(q: Quorum) -> bool {
     q.stop(leader).await;
     q.replace_disk(wiped).await;
     q.start(stale).await;
-    sleep(ms(3000)).await;
+    // Outlast the wait for the third voter.
+    sleep(ms(13_000)).await;
     q.ready_leader().is_some()
 }
 

@@ -121,6 +121,29 @@ pub(crate) fn old_snapshot_loses_nothing_in_any_start_order() {
     }
 }
 
+/// The restored node and the voter that was down are a majority, and neither knows the last topic.
+#[test]
+pub(crate) fn old_snapshot_loses_nothing_beside_a_voter_that_was_down() {
+    for [stale, down, intact] in START_ORDERS {
+        let mut cluster = start_on(ClusterSpec::new(3), &[1, 2, 3]);
+        let snapshot = take_snapshot(&mut cluster, stale);
+        cluster.kill(down);
+        cluster.wait_for_isr(TOPIC, 0, &[stale, intact]);
+        cluster.produce(TOPIC, 0, "last");
+        cluster.create_topic("late", &[&[stale, intact]], &[]);
+        cluster.produce("late", 0, "only");
+
+        cluster.kill(stale);
+        cluster.kill(intact);
+        restore_snapshot(&mut cluster, stale, &snapshot);
+        start_in_order(&mut cluster, &[stale, down]);
+        cluster.run_for(ms(7000));
+        cluster.start(intact);
+        check_nothing_is_lost(&mut cluster);
+        assert_eq!(cluster.produce("late", 0, "next"), 1);
+    }
+}
+
 /// The controller removes such a node from the ELR, but it may still be the last known leader.
 #[test]
 fn old_snapshot_that_lacks_a_startup_loses_nothing() {

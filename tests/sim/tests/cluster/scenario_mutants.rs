@@ -221,6 +221,11 @@ fn elections_compare_logs() {
         elections::diverging_log_with_a_later_epoch_does_not_win,
         "the diverging log does not win",
     );
+    assert_caught(
+        Mutant::FirstElectionIgnoresVoters,
+        elections::old_snapshot_loses_nothing_beside_a_voter_that_was_down,
+        "cannot produce next to late-0",
+    );
 }
 
 #[test]

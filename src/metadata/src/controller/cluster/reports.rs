@@ -18,7 +18,7 @@ use uuid::Uuid;
 
 use super::brokers::ActiveBrokers;
 use super::partition_change::PartitionChange;
-use super::report_round::{REPORT_WAIT_MAX, ReportRound};
+use super::report_round::{REPORT_WAIT_MAX, ReportRound, candidates};
 use super::{PendingStates, Records};
 use crate::replica_report::{
     ElectionNotices, LogSummary, REPORTS_MAX, ReplicaReport, ReplicaStatus, ReportRequest,
@@ -42,6 +42,27 @@ struct MissingReport {
     version: u64,
 }
 
+/// The voters of a controller that was elected only after a full wait for some of them.
+#[derive(Clone, Default)]
+struct AwaitedVoters {
+    present: Vec<i32>,
+    /// The voters that did not start during that wait, and have not registered since.
+    absent: Vec<i32>,
+    /// When new rounds need a wait of their own again.
+    until: Duration,
+}
+
+impl AwaitedVoters {
+    /// Returns whether the wait for the voters has covered all replicas that `round` lacks.
+    fn cover(&self, round: &ReportRound, state: &PartitionState, now: Duration) -> bool {
+        let is_covered = |id: &i32| match round.log(*id) {
+            Some(_) => self.present.contains(id),
+            None => self.absent.contains(id),
+        };
+        now < self.until && candidates(state).iter().all(is_covered)
+    }
+}
+
 /// The reports that the controller has and lacks. The number of replicas bounds both.
 #[derive(Clone, Default)]
 pub(super) struct Reports {
@@ -49,6 +70,7 @@ pub(super) struct Reports {
     rounds: RedBlackTreeMapSync<TopicIdPartition, ReportRound>,
     /// The deadlines of the rounds. An entry can outlive its round, and then has no effect.
     deadlines: RedBlackTreeSetSync<(Duration, TopicIdPartition)>,
+    awaited_voters: AwaitedVoters,
     /// See [`Controller::take_election_notices`].
     notices: ElectionNotices,
 }
@@ -142,6 +164,8 @@ impl Reports {
 
     /// Requests the reports of a broker again, because it has restarted, and gives it the full wait.
     pub(super) fn forget_broker(&mut self, id: i32, image: &MetadataImage, now: Duration) {
+        self.awaited_voters.absent.retain(|absent| *absent != id);
+
         let rounds = self.rounds.iter();
         let reported = rounds.filter(|(_, round)| round.log(id).is_some());
         let reported: Vec<TopicIdPartition> = reported.map(|(partition, _)| *partition).collect();
@@ -201,6 +225,9 @@ impl Reports {
 
         let mut round = self.rounds.get(&partition).cloned().unwrap_or_default();
         round.add(state, id, log, now);
+        if self.awaited_voters.cover(&round, state, now) {
+            round.deadline = Some(now);
+        }
         if let Some(deadline) = round.deadline {
             self.deadlines.insert_mut((deadline, partition));
         }
@@ -240,6 +267,17 @@ impl Reports {
 }
 
 impl Controller {
+    /// Tells a new controller that its own election has waited for the `absent` voters in vain,
+    /// while the `present` ones were running. Their partitions then do not wait a second time.
+    pub fn set_awaited_voters(&mut self, present: Vec<i32>, absent: Vec<i32>) {
+        let control = self.control_mut();
+        control.reports.awaited_voters = AwaitedVoters {
+            present,
+            absent,
+            until: control.sessions.now() + REPORT_WAIT_MAX,
+        };
+    }
+
     /// Returns the elections that have lacked a report since the last call.
     pub fn take_election_notices(&mut self) -> ElectionNotices {
         std::mem::take(&mut self.control_mut().reports.notices)
