@@ -72,11 +72,6 @@ impl FirstElection {
         }
         if self.reports.borrow_mut().insert(voter, last).is_none() {
             self.waiting_since.set(now());
-            tracing::info!(
-                voter = voter.node_id,
-                wait = ?WAIT,
-                "compared metadata logs with a voter; the election waits for any others"
-            );
         }
     }
 

@@ -179,6 +179,7 @@ def test_old_snapshot_and_a_voter_that_was_down_wait_for_the_third(cluster):
         shutil.copytree(stale.data, snapshot)
     down.process.kill()
     down.wait_for_exit()
+    cluster.wait("the node is fenced", lambda: len(stale.metadata()["brokers"]) == 2)
 
     cluster.create_topic(TOPIC, 1, factor=2)
     cluster.produce(TOPIC, values, partition=0)
@@ -186,10 +187,13 @@ def test_old_snapshot_and_a_voter_that_was_down_wait_for_the_third(cluster):
     shutil.rmtree(stale.data)
     snapshot.rename(stale.data)
 
-    comparisons = stale.log.read_text().count("compared metadata logs")
+    earlier = len(stale.log.read_text())
     stale.start()
     down.start()
-    cluster.wait("the two voters have met", lambda: stale.log.read_text().count("compared metadata logs") > comparisons)
+    cluster.wait(
+        "the two voters wait or elect",
+        lambda: re.search("waiting for a voter|metadata loaded", stale.log.read_text()[earlier:]),
+    )
     intact.start()
     cluster.wait_until_replicated()
 
