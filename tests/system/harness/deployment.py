@@ -180,6 +180,11 @@ class Deployment:
         configs = {"errors.deadletterqueue.group.enable": "true", **(configs or {})}
         return self.topic(configs=configs, name=name or unique("dlq.orders"))
 
+    def lift_protection(self, name):
+        """Allows deleting a state topic or its records. Kafka has no such protection."""
+        if self.is_tailwater:
+            self.cli.run("topics", "alter", name, "-c", "deletion.protection=false", *self.admin_flags)
+
     def delete_topic(self, name):
         self.admin.delete_topics([name])[name].result()
         wait_until("the topic is gone", lambda: name not in self.admin.list_topics(timeout=60).topics)
