@@ -62,8 +62,8 @@ clusterSecret:
 tls:
   # A Secret with tls.crt, tls.key and ca.crt. Enables TLS for clients and between nodes.
   secretName: ""
-  # Also serve the admin API over TLS. It loads the certificate only at startup.
-  admin: false
+  # Whether the admin API uses that certificate too. If not, its token crosses the pod network in clear text.
+  admin: true
 
 sasl:
   # Require SCRAM authentication, and deny what no ACL allows. The user "admin" is a super user.

@@ -94,7 +94,6 @@ def test_chart_matches_kubernetes_schema():
     [
         ({"replicas": 2}, "at least 3"),
         ({"replicaCount": 3}, "replicaCount"),
-        ({"tls": {"admin": True}}, "set tls.secretName"),
         ({"console": {"service": True}}, "set console.enabled"),
         ({"config": {"advertised.listeners": "a:1"}}, "config sets advertised.listeners"),
         ({"monitoring": {"prometheusRule": {"enabled": True}}}, "set monitoring.serviceMonitor.enabled"),
@@ -135,6 +134,19 @@ def test_only_changed_settings_restart_pods():
     default = pod({})
     assert pod({"replicas": 4, "apply": EVERY_OPTION["apply"]}) == default
     assert pod({"config": {"num.partitions": 6}}) != default
+
+
+@pytest.mark.parametrize(
+    ("tls", "scheme"),
+    [({}, "HTTP"), ({"secretName": "certificate"}, "HTTPS"), ({"secretName": "certificate", "admin": False}, "HTTP")],
+)
+def test_admin_api_uses_tls_if_there_is_a_certificate(tls, scheme):
+    resources = render({"tls": tls, "monitoring": {"serviceMonitor": {"enabled": True}}})
+    settings = tomllib.loads(resources["ConfigMap", "tailwater"]["data"]["tailwater.toml"])
+    broker = resources["StatefulSet", "tailwater"]["spec"]["template"]["spec"]["containers"][0]
+    assert settings.get("admin-tls", False) == (scheme == "HTTPS")
+    assert broker["readinessProbe"]["httpGet"]["scheme"] == scheme
+    assert resources["ServiceMonitor", "tailwater"]["spec"]["endpoints"][0].get("scheme", "http") == scheme.lower()
 
 
 def test_console_gets_its_client_secret():

@@ -106,7 +106,7 @@ def test_helm_services(work):
     }
     values = {
         **VALUES,
-        "tls": {"secretName": "certificate"},
+        "tls": {"secretName": "certificate", "admin": False},
         "sasl": {"enabled": True},
         "console": {"enabled": True, "service": True},
         "services": {"enabled": SERVICES, "jobSecretName": "jobs"},

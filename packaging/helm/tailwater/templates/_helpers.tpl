@@ -128,8 +128,12 @@ secrets: {{ include "tailwater.secretName" . | quote }}
 {{- end -}}
 {{- end }}
 
+{{- define "tailwater.adminScheme" -}}
+{{ if and .Values.tls.secretName .Values.tls.admin }}https{{ else }}http{{ end }}
+{{- end }}
+
 {{- define "tailwater.adminUrls" -}}
-{{- $scheme := .Values.tls.admin | ternary "https" "http" -}}
+{{- $scheme := include "tailwater.adminScheme" . -}}
 {{- range $id := until (int .Values.replicas) -}}
 {{ if $id }},{{ end }}{{ $scheme }}://{{ include "tailwater.name" $ }}-{{ $id }}.{{ include "tailwater.domain" $ }}:9644
 {{- end -}}
@@ -180,9 +184,6 @@ external-{{ $id }}: {{ quote $address }}
 {{- $replicas := int .Values.replicas -}}
 {{- if and (gt $replicas 1) (lt $replicas (int .Values.voters)) -}}
 {{- fail (printf "replicas is %d: use 1 for a standalone broker, or at least %d (voters) for a cluster" $replicas (int .Values.voters)) -}}
-{{- end -}}
-{{- if and .Values.tls.admin (not .Values.tls.secretName) -}}
-{{- fail "tls.admin needs a certificate: set tls.secretName" -}}
 {{- end -}}
 {{- if and .Values.console.service (not (and .Values.console.enabled .Values.sasl.enabled .Values.tls.secretName)) -}}
 {{- fail "console.service needs a console with sign-in and HTTPS: set console.enabled, sasl.enabled and tls.secretName" -}}

@@ -34,7 +34,7 @@ spec:
       interval: {{ .Values.monitoring.serviceMonitor.interval }}
       authorization:
         credentials: {name: {{ include "tailwater.secretName" . }}, key: admin-token}
-      {{- if .Values.tls.admin }}
+      {{- if eq (include "tailwater.adminScheme" .) "https" }}
       {{- include "tailwater.scrapeTls" . | nindent 6 }}
       {{- end }}
       relabelings:

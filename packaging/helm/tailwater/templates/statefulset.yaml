@@ -2,7 +2,7 @@
 {{- $isCluster := include "tailwater.isCluster" . }}
 {{- $host := printf "$(POD_NAME).%s" (include "tailwater.domain" .) }}
 {{- $secrets := include "tailwater.mountedSecrets" . | fromYaml }}
-{{- $scheme := .Values.tls.admin | ternary "HTTPS" "HTTP" -}}
+{{- $scheme := include "tailwater.adminScheme" . | upper -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
