@@ -38,7 +38,7 @@ pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
 fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
     exit_with_parent();
     let line = CommandLine::of(matches, service_keys());
-    let node = Node::configure(&line, matches.get_flag("secure"))?;
+    let node = Node::configure(&line)?;
 
     // This edition knows the keys of the services, but cannot run any service.
     if let Some((services, _)) = node.settings.value("services")

@@ -14,11 +14,7 @@ use super::playground::Playground;
 use crate::catalog;
 
 /// Runs the broker until SIGTERM or SIGINT.
-pub(super) fn serve(
-    mut line: CommandLine,
-    is_playground: bool,
-    secure: bool,
-) -> anyhow::Result<()> {
+pub(super) fn serve(mut line: CommandLine, is_playground: bool) -> anyhow::Result<()> {
     // The playground deletes the data directory when it is dropped, at the end of this function.
     let playground = is_playground.then(Playground::new);
     if let Some(playground) = &playground {
@@ -31,7 +27,11 @@ pub(super) fn serve(
 
     // Plan the services before starting the broker, which needs their URLs and admin token. The
     // services do not inherit the environment variables that hold the broker's keys.
-    let mut node = Node::configure(&line, secure)?;
+    let mut node = Node::configure(&line)?;
+    if is_playground && node.settings.switch("secure")? {
+        let reason = "the playground has no TLS or passwords: remove this setting";
+        return Err(node.settings.reject("secure", reason).into());
+    }
     let services =
         ServicesPlan::for_broker(catalog(), &node.settings, &as_parent(&node), is_playground)?;
     let services = services.map(|plan| plan.without_variables(&key_variables(&node.settings)));

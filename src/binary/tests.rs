@@ -94,7 +94,7 @@ fn every_key_has_a_help_heading() {
 #[test]
 fn every_command_that_prints_data_takes_format_json() {
     // These run until they are stopped, ask questions, or print only a file or a confirmation.
-    const WITHOUT_DATA: [&str; 9] = [
+    const WITHOUT_DATA: [&str; 10] = [
         "serve",
         "services",
         "shell",
@@ -104,6 +104,7 @@ fn every_command_that_prints_data_takes_format_json() {
         "reference",
         "keys generate",
         "keys rotate",
+        "keys new-ca",
     ];
     let mut root = command().disable_help_subcommand(true);
     root.build();

@@ -177,11 +177,7 @@ fn run_serve(matches: &ArgMatches) -> anyhow::Result<()> {
     let line = CommandLine::of(matches, service_keys());
     match matches.get_one::<u16>("nodes") {
         Some(&node_count) if node_count > 1 => playground_cluster::run(line, node_count),
-        _ => serve(
-            line,
-            matches.get_flag("playground"),
-            matches.get_flag("secure"),
-        ),
+        _ => serve(line, matches.get_flag("playground")),
     }
 }
 

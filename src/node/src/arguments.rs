@@ -38,16 +38,14 @@ pub fn augment(root: Command, service_keys: &'static [Key]) -> Command {
         .subcommand(verify_command())
 }
 
-/// Adds the flags of a command that runs a broker: its settings and `--secure`.
+/// Adds the flags of a command that runs a broker.
 pub fn with_serve_flags(command: Command, service_keys: &'static [Key]) -> Command {
     // Add `-c` only here, because it is a topic's configuration in `tune`.
     let add_short_alias = |flag: Arg| match flag.get_id().as_str() {
         "config" => flag.short_alias('c'),
         _ => flag,
     };
-    CommandLine::augment(command, service_keys)
-        .mut_args(add_short_alias)
-        .arg(secure())
+    CommandLine::augment(command, service_keys).mut_args(add_short_alias)
 }
 
 /// Runs the command `name`. Returns `None` if the caller must run the command itself, which is the
@@ -67,7 +65,6 @@ pub fn run(
         }
         "doctor" => doctor::doctor(
             &CommandLine::of(matches, service_keys),
-            matches.get_flag("secure"),
             is_json(matches),
             matches.get_one("command-config").map(PathBuf::as_path),
         ),
@@ -88,16 +85,6 @@ fn is_json(matches: &ArgMatches) -> bool {
         .is_json()
 }
 
-fn secure() -> Arg {
-    Arg::new("secure")
-        .long("secure")
-        .action(ArgAction::SetTrue)
-        .help(
-            "Require TLS and SASL authentication. The first startup generates certificates, an \
-             admin user and client configuration files in the data directory",
-        )
-}
-
 fn doctor_command(service_keys: &'static [Key]) -> Command {
     let about = "Check this host against the given broker settings and suggest fixes, without \
                  changing anything";
@@ -113,7 +100,6 @@ fn doctor_command(service_keys: &'static [Key]) -> Command {
     CommandLine::augment(
         ReportFormat::augment_args(Command::new("doctor"))
             .about(about)
-            .arg(secure())
             .arg(client),
         service_keys,
     )

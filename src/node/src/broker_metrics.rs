@@ -70,6 +70,7 @@ pub(crate) fn families(report: &MetricsReport) -> Vec<MetricFamily> {
             "Free space on the data directory's file system, including the reserve.",
         )
         .value(report.disk.map(|disk| disk.free_bytes)),
+        certificate_expiries(),
     ];
 
     // The remaining families are absent if a shard did not respond in time.
@@ -118,6 +119,16 @@ pub(crate) fn runtime(runtime: &BrokerRuntime) -> [MetricFamily; 5] {
         )
         .value(Some(spin.as_secs_f64())),
     ]
+}
+
+fn certificate_expiries() -> MetricFamily {
+    let expiries = tailwater_security::tls::expiries_in_use().into_iter();
+    let samples = expiries.map(|(file, expiry_s)| ([file], expiry_s.max(0).unsigned_abs()));
+    MetricFamily::gauge(
+        "tailwater_tls_certificate_expiry_timestamp_seconds",
+        "Unix time at which the certificates that were last loaded from this file expire.",
+    )
+    .samples(["file"], samples)
 }
 
 fn move_pauses(totals: &BrokerTotals) -> MetricFamily {

@@ -14,6 +14,8 @@ use crate::boot::in_memory::{self, MemoryDirError};
 use crate::boot::{self, AdminAuthError, KafkaKeys};
 use crate::cpu_claims::CpuClaims;
 use crate::monitoring::MonitoringError;
+use crate::secure::SECURE;
+use crate::secure::protection::Protection;
 use crate::{admin_views, diagnostics, doctor};
 
 /// Prefixes of the keys that only the `tailwater` binary applies.
@@ -67,7 +69,9 @@ pub enum EmbeddedError {
 pub fn start(pairs: &[(String, String)]) -> Result<EmbeddedServer, EmbeddedError> {
     let mut settings = settings(pairs)?;
     let memory_dir = in_memory::create_dir(&mut settings)?;
+    let mut protection = Protection::recall(&mut settings)?;
     let (mut config, cpu_claims) = boot::server_config_with_claims(&settings)?;
+    protection.check(&settings, &mut config)?;
     let admin_address = boot::admin_address(&settings)?;
     let guard = boot::admin_auth(&settings, &config)?;
 
@@ -92,6 +96,7 @@ pub fn start(pairs: &[(String, String)]) -> Result<EmbeddedServer, EmbeddedError
 
     let check_inputs = doctor::CheckInputs::of(&config, &settings);
     let running = Server::start_embedded(config)?;
+    protection.store();
     doctor::warn_at_startup(&check_inputs, &cpu_claims);
 
     // Log the skipped engines, because an embedded broker prints no banner that would list them.
@@ -130,6 +135,11 @@ fn settings(pairs: &[(String, String)]) -> Result<Settings, SettingsError> {
     if let Some((name, value)) = binary_only.first() {
         let reason = "not available in an embedded broker: remove it, or run `tailwater serve`";
         return Err(settings.bad(name, value, &Source::Builder, reason));
+    }
+
+    if settings.switch(SECURE)? {
+        let reason = "not available in an embedded broker: set the keys for TLS, SASL and ACLs";
+        return Err(settings.reject(SECURE, reason));
     }
 
     // Default to a free port, little memory, and one shard (broker thread) that is not pinned to a

@@ -8,7 +8,7 @@
 //!
 //! ```no_run
 //! let line = tailwater_settings::CommandLine::default();
-//! let running = tailwater_node::Node::configure(&line, false)?.start()?;
+//! let running = tailwater_node::Node::configure(&line)?.start()?;
 //! running.print_banner();
 //! running.join(|| ())?;
 //! # Ok::<(), anyhow::Error>(())

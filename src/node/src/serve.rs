@@ -30,6 +30,7 @@ use crate::diagnostics::{self, ProcessLoggers};
 use crate::machine::{self, Tenancy};
 use crate::monitoring::Monitoring;
 use crate::offline::run_on_shard;
+use crate::secure::protection::Protection;
 use crate::{admin_views, banner, boot, doctor, panic_hook, remote_storage, secure};
 
 /// The base of the exit code after a signal. As in shells, the code is 128 plus the signal's
@@ -58,6 +59,7 @@ pub struct Node {
     /// The temporary data directory of `--in-memory`, which is deleted on drop.
     memory_dir: Option<MemoryDir>,
     cpu_claims: CpuClaims,
+    protection: Protection,
 }
 
 /// A broker that runs until SIGTERM or SIGINT.
@@ -113,13 +115,14 @@ impl Node {
     ///
     /// # Errors
     /// A setting is invalid.
-    pub fn configure(line: &CommandLine, secure: bool) -> anyhow::Result<Self> {
+    pub fn configure(line: &CommandLine) -> anyhow::Result<Self> {
         let mut settings = boot::settings(line)?;
         let memory_dir = boot::in_memory::create_dir(&mut settings)?;
+        let mut protection = Protection::recall(&mut settings)?;
 
         // `--secure` adds TLS, SASL and authorizer settings, so it must run before the settings are
         // converted to the server's configuration.
-        let secure = if secure {
+        let secure = if settings.switch(secure::SECURE)? {
             check_root_file(&settings)?;
             Some(secure::prepare(&mut settings)?)
         } else {
@@ -127,6 +130,7 @@ impl Node {
         };
 
         let (mut config, cpu_claims) = boot::server_config_with_claims(&settings)?;
+        protection.check(&settings, &mut config)?;
 
         // Have the broker create the SASL user that `--secure` has generated for the services, and
         // keep the nodes in the client configuration files up to date.
@@ -147,6 +151,7 @@ impl Node {
             config,
             memory_dir,
             cpu_claims,
+            protection,
         })
     }
 
@@ -199,6 +204,7 @@ impl Node {
         let dirs_in_memory = dirs_in_memory(&self.config);
         let check_inputs = doctor::CheckInputs::of(&self.config, &self.settings);
         let server = Server::start(self.config)?;
+        self.protection.store();
         doctor::warn_at_startup(&check_inputs, &self.cpu_claims);
         for dir in dirs_in_memory {
             tracing::warn!(

@@ -142,7 +142,7 @@ impl Keystore {
     }
 
     /// Returns the name for messages. Key material given in place of a path is hidden.
-    pub(crate) fn name(&self) -> String {
+    pub fn name(&self) -> String {
         let Self::File(path, _) = self else {
             return "the inline PEM value".to_owned();
         };

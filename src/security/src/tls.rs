@@ -2,7 +2,8 @@
 //!
 //! [`ServerTls::load`] and [`ClientTls::load`] turn Kafka's `ssl.*` settings into rustls
 //! configurations. Both use this module's own certificate verifiers, which follow Java's rules for
-//! truststores.
+//! truststores. A configuration follows changes of its files for as long as it exists: see the
+//! module `reload`.
 //!
 //! Errors name files and settings, and never contain keys or passwords.
 //!
@@ -11,9 +12,12 @@
 
 mod error;
 mod identity;
+mod names;
+mod reload;
 mod subject;
 #[cfg(test)]
 mod tests;
+mod tickets;
 mod trust;
 mod v1;
 mod verifier;
@@ -21,14 +25,19 @@ mod verifier;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, ring as provider};
-use rustls::pki_types::CertificateDer;
+use rustls::server::NoServerSessionStorage;
 use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 pub use self::error::TlsError;
 use self::identity::Identities;
+pub use self::names::{CertificateNames, InvalidNameScope, NameScope};
+use self::reload::{Material as _, Reloading};
+pub use self::reload::{expiries_in_use, reload_changed_files};
 pub use self::subject::{common_name, distinguished_name};
+use self::tickets::VersionedTickets;
 use self::trust::Trust;
 use self::verifier::{ClientVerifier, HostnameCheck, ServerVerifier};
 pub use crate::keystore::{Keystore, KeystoreError, Secret, StoreError};
@@ -68,6 +77,19 @@ fn parse_certificate(der: &[u8]) -> Option<X509Certificate<'_>> {
     X509Certificate::from_der(der)
         .ok()
         .map(|(_, certificate)| certificate)
+}
+
+/// Returns the Unix time in seconds at which a certificate expires.
+fn not_after_s(der: &[u8]) -> Option<i64> {
+    Some(parse_certificate(der)?.validity().not_after.timestamp())
+}
+
+/// Returns the Unix time in seconds at which the last certificate in a truststore expires.
+///
+/// # Errors
+/// The truststore is unreadable or invalid.
+pub fn truststore_expiry_s(store: &Keystore) -> Result<Option<i64>, TlsError> {
+    Ok(Trust::load(store)?.expiry_s())
 }
 
 /// Returns Java's name of a cipher suite.
@@ -127,6 +149,19 @@ fn versions(names: &[String]) -> Result<Vec<&'static SupportedProtocolVersion>, 
 }
 
 impl ServerTls {
+    /// Creates the settings of a listener that does not ask for client certificates.
+    pub fn new(chain: Keystore, key: Keystore) -> Self {
+        Self {
+            chain,
+            key,
+            key_password: None,
+            trust: None,
+            client_auth: ClientAuth::None,
+            versions: Vec::new(),
+            ciphers: Vec::new(),
+        }
+    }
+
     /// Reads the stores and checks that the key matches the certificate.
     ///
     /// # Errors
@@ -138,23 +173,32 @@ impl ServerTls {
             .map_err(TlsError::IncompatibleVersions)?;
 
         // Verify client certificates if the listener asks for them.
-        let builder = match (self.client_auth, &self.trust) {
-            (ClientAuth::None, _) => builder.with_no_client_auth(),
+        let trust = match (self.client_auth, &self.trust) {
+            (ClientAuth::None, _) => None,
             (_, None) => return Err(TlsError::NoTruststore),
-            (client_auth, Some(store)) => {
-                builder.with_client_cert_verifier(Arc::new(ClientVerifier {
-                    trust: Trust::load(store)?,
-                    is_required: client_auth == ClientAuth::Required,
-                    algorithms: crypto.signature_verification_algorithms,
-                }))
-            }
+            (_, Some(store)) => Some(Trust::watch(store)?),
+        };
+        let builder = match &trust {
+            None => builder.with_no_client_auth(),
+            Some(trust) => builder.with_client_cert_verifier(Arc::new(ClientVerifier::new(
+                Arc::clone(trust),
+                self.client_auth == ClientAuth::Required,
+                crypto.signature_verification_algorithms,
+            ))),
         };
 
         let identities =
-            Identities::load(&self.chain, &self.key, self.key_password.as_ref(), &crypto)?;
-        let mut config = builder.with_cert_resolver(Arc::new(identities));
-        // Session resumption saves the expensive half of a handshake.
-        config.ticketer = provider::Ticketer::new().map_err(TlsError::Ticketer)?;
+            Identities::watch(&self.chain, &self.key, self.key_password.as_ref(), &crypto)?;
+        let mut config = builder.with_cert_resolver(identities.clone());
+
+        // Session resumption saves the expensive half of a handshake. Only tickets are used for
+        // it, because stored sessions would outlast a reload.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.ticketer = Arc::new(VersionedTickets {
+            inner: provider::Ticketer::new().map_err(TlsError::Ticketer)?,
+            identities,
+            trust,
+        });
         config.send_tls13_tickets = 1;
 
         // Apply the listener's preference for AES-128, unless the cipher suites are configured.
@@ -180,10 +224,14 @@ impl ServerTls {
         }
     }
 
-    /// Returns the files to watch: a change to one of them needs a reload.
-    pub fn files(&self) -> impl Iterator<Item = &Path> {
-        let all = [Some(&self.chain), Some(&self.key), self.trust.as_ref()];
-        all.into_iter().flatten().filter_map(Keystore::path)
+    /// Returns the Unix time in seconds at which the first certificate of the chain expires.
+    ///
+    /// # Errors
+    /// The chain or the key is unreadable or invalid.
+    pub fn expiry_s(&self) -> Result<Option<i64>, TlsError> {
+        let crypto = ring_provider(&[])?;
+        let key_password = self.key_password.as_ref();
+        Ok(Identities::load(&self.chain, &self.key, key_password, &crypto)?.expiry_s())
     }
 }
 
@@ -207,14 +255,6 @@ pub struct ClientTls {
     pub ciphers: Vec<String>,
 }
 
-/// The locations of the system's CA bundle on common distributions.
-const SYSTEM_ROOTS: [&str; 4] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/cert.pem",
-    "/etc/ssl/ca-bundle.pem",
-];
-
 impl ClientTls {
     /// Reads the stores and checks that the key matches the certificate.
     ///
@@ -222,34 +262,37 @@ impl ClientTls {
     /// A store or a setting is invalid. The error names it.
     pub fn load(&self) -> Result<Arc<ClientConfig>, TlsError> {
         let crypto = ring_provider(&self.ciphers)?;
+        let verifier = self.verifier(&crypto)?;
+        let mut can_change = verifier.trust.as_deref().is_some_and(Reloading::has_files);
         let builder = ClientConfig::builder_with_provider(Arc::clone(&crypto))
             .with_protocol_versions(&versions(&self.versions)?)
             .map_err(TlsError::IncompatibleVersions)?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(self.verifier(&crypto)?));
+            .with_custom_certificate_verifier(Arc::new(verifier));
 
-        Ok(Arc::new(match &self.identity {
+        let mut config = match &self.identity {
             None => builder.with_no_client_auth(),
             Some((chain, key)) => {
-                let identities = Identities::load(chain, key, self.key_password.as_ref(), &crypto)?;
-                builder.with_client_cert_resolver(Arc::new(identities))
+                let identities =
+                    Identities::watch(chain, key, self.key_password.as_ref(), &crypto)?;
+                can_change |= identities.has_files();
+                builder.with_client_cert_resolver(identities)
             }
-        }))
+        };
+
+        // A resumed session would keep using the certificates from before a reload.
+        if can_change {
+            config.resumption = Resumption::disabled();
+        }
+        Ok(Arc::new(config))
     }
 
     /// Builds the verifier of broker certificates.
     fn verifier(&self, crypto: &CryptoProvider) -> Result<ServerVerifier, TlsError> {
         let trust = match &self.trust {
             _ if self.skips_verification => None,
-            Some(store) => Some(Trust::load(store)?),
-            None => {
-                let mut trust = Trust::default();
-                for certificate in Self::system_certificates() {
-                    // One malformed certificate must not disable the whole system bundle.
-                    let _added = trust.add(certificate);
-                }
-                Some(trust)
-            }
+            Some(store) => Some(Trust::watch(store)?),
+            None => Some(Trust::watch_system()?),
         };
 
         // Fall back to the subject's common name (CN) as the host name only with a configured
@@ -264,20 +307,6 @@ impl ClientTls {
             hostname_check,
             algorithms: crypto.signature_verification_algorithms,
         })
-    }
-
-    /// Returns the trust anchors in `SSL_CERT_FILE`, or in the system's bundle if that variable is
-    /// not set. If the file is unreadable, returns no anchors instead of falling back, because the
-    /// variable may have been set to exclude the public CAs.
-    fn system_certificates() -> Vec<CertificateDer<'static>> {
-        let paths = match std::env::var_os("SSL_CERT_FILE").filter(|path| !path.is_empty()) {
-            Some(path) => vec![PathBuf::from(path)],
-            None => SYSTEM_ROOTS.map(PathBuf::from).to_vec(),
-        };
-        let found = paths
-            .into_iter()
-            .find_map(|path| Keystore::file(path).trusted_certificates().ok());
-        found.unwrap_or_default()
     }
 }
 

@@ -86,8 +86,7 @@ const LEADING_KEYS: &[Key] = &[
         name: "admin-tls",
         shape: SWITCH,
         default: Some("false"),
-        doc: "Serve the admin API over TLS, using the tls-cert certificate as loaded at startup. \
-              --secure turns this on.",
+        doc: "Serve the admin API over TLS, using the tls-cert certificate. --secure turns this on.",
     },
     Key {
         name: "admin-authenticate-loopback",
@@ -172,12 +171,30 @@ const LEADING_KEYS: &[Key] = &[
               data directory's keys with encryption-key at startup.",
     },
     Key {
+        name: "secure",
+        shape: SWITCH,
+        default: None,
+        doc: "Require TLS and SASL authentication, and enforce ACLs. The first startup generates \
+              certificates, an admin user and client configuration files. A data directory that \
+              has had TLS, authentication or ACLs starts without them only if this is false. \
+              Default: as at the previous startup.",
+    },
+    Key {
+        name: "secure-hosts",
+        shape: "NAME,...",
+        default: None,
+        doc: "Further host names, domains and networks, such as kafka.example.com,10.0.0.0/8, for \
+              which the CA that --secure generates may issue certificates. Read only at the \
+              first startup; later, use `tailwater keys new-ca`. Default: only the names of this \
+              node and the voters, and names that differ from them by a number.",
+    },
+    Key {
         name: "secure-dir",
         shape: "DIR",
         default: None,
         doc: "Directory for the private keys and passwords that --secure generates. They are not \
               encrypted, so with encryption-key it must be outside the data directory. Default: \
-              `secure` in the data directory.",
+              as at the previous startup, or `secure` in the data directory.",
     },
     Key {
         name: "audit-log",

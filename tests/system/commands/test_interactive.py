@@ -304,7 +304,7 @@ def test_quickstart(cli):
         assert not Path(f"{work}/none").exists()
 
         commands = quickstart_commands(cli, "--setup", "node", *answers(work, "node"))
-        cli.run("serve", "--config", f"{work}/node.toml", status=1)
+        assert "\nsecure = true\n" in Path(f"{work}/node.toml").read_text()
         serve(commands)
         try_commands(cli, commands)
 

@@ -14,6 +14,7 @@ from system.harness.cluster import Cluster, TwoShardBroker
 from system.harness.metrics import Scrape
 from system.harness.ports import free_port
 from system.harness.waiting import wait_until
+from system.security.certificates import Authority
 
 PAGE = ROOT / "docs" / "metrics.md"
 OTHER = "(other)"
@@ -188,6 +189,14 @@ def quotas(new):
     return [scrape]
 
 
+def certificate(new):
+    broker = new("certificate")
+    own = Authority(broker.work, "own")
+    broker.add_listener("SSL")
+    node = start(broker, "--tls-cert", own.certificate, "--tls-key", own.key)
+    return [scrape_when(node, "tls_certificate_expiry_timestamp_seconds", [own.expiry], file=str(own.certificate))]
+
+
 def three_nodes(new):
     cluster = new("cluster", Cluster).configure(SETTINGS)
     cluster.shapes = ((None, 2),)
@@ -234,7 +243,7 @@ def check_documented(scrapes):
 
 def test_metrics(deploy):
     scrapes = []
-    for scenario in (standalone_and_mirror, tiered, share_group_and_client, quotas, three_nodes):
+    for scenario in (standalone_and_mirror, tiered, share_group_and_client, quotas, certificate, three_nodes):
         with contextlib.ExitStack() as running:
             scrapes += scenario(lambda name, kind=TwoShardBroker: running.enter_context(deploy(name, kind)))
     check_documented(scrapes)

@@ -204,6 +204,25 @@ tests:
           - {labels: '{alertname="TailwaterConnectionsRejected"}', value: 1}
           - {labels: '{alertname="TailwaterFileDescriptorsLow"}', value: 1}
 
+  - name: a certificate nears its expiry, and is renewed
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tailwater", instance="a"}', values: 1x120}
+      # The first value is 14 days and 10 minutes.
+      - {series: 'tailwater_tls_certificate_expiry_timestamp_seconds{job="tailwater", instance="a", file="a.pem"}', values: 1210200x20 9000000x10}
+      - {series: 'tailwater_tls_certificate_expiry_timestamp_seconds{job="tailwater", instance="a", file="ca.pem"}', values: 9000000x30}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="TailwaterCertificateExpiring"}', value: 1}
+      - expr: *firing
+        eval_time: 21m
+        exp_samples: []
+
   - name: one of two groups stops consuming
     interval: 1m
     input_series:

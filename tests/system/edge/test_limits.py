@@ -135,7 +135,7 @@ def test_later_acls_and_settings_give_a_site_nothing_and_are_reported(deploy, ne
                 stdin=b"forged\n",
             )
         own.expect("failing", says="allows User:*")
-        hub.configure({"authorizer.class.name": ""}).restart()
+        hub.configure({"authorizer.class.name": "", "secure": "false"}).restart()
         own.expect("failing", says="needs an authorizer")
         own.start().expect("failing", says="does not enforce its ACLs")
         assert own.metric("errors") > 0

@@ -94,7 +94,7 @@ def test_killed_broker(release, name):
 
 
 def read_credentials(broker):
-    return {name: (broker.secure / name).read_text() for name in ("ca.pem", "admin.password")}
+    return {name: (broker.secure / name).read_text() for name in ("ca.pem", "admin.password", "admin.token")}
 
 
 def write_secure(release):
@@ -104,10 +104,24 @@ def write_secure(release):
 
 def test_secure_directory(release):
     release.open("secure", write_secure)
-    broker = release.deploy(Broker).enable_secure_mode()
+    broker = release.deploy(Broker)
+    broker.secure = broker.node.data / "secure"
     stored = read_credentials(broker)
 
+    # The directory stays secure without the flag.
     broker.start()
     broker.cli.run("produce", "orders", "continued", *broker.admin_flags)
     assert broker.command("consume", "orders", "-o", "start:end").split() == ["stored", "continued"]
     assert read_credentials(broker) == stored
+
+    def doctor():
+        return broker.cli.start("doctor", "--data-dir", broker.node.data).communicate(timeout=60)[0].decode()
+
+    # Replace the CA as `doctor` says. Only the certificates change.
+    assert "can sign for any site" in doctor() and "tailwater keys new-ca" in doctor()
+    broker.cli.run("keys", "new-ca", broker.secure)
+    broker.restart()
+    broker.ca.write_text(broker.ca.read_text().removesuffix(stored["ca.pem"]))
+    assert broker.command("consume", "orders", "-o", "start:end").split() == ["stored", "continued"]
+    assert "can sign for any site" not in doctor()
+    assert read_credentials(broker)["admin.token"] == stored["admin.token"]

@@ -246,7 +246,8 @@ print(json.dumps({"sent": sent, "failed": len(failed), "errors": [str(e) for e i
 RENEW = """openssl ecparam -name prime256v1 -genkey -noout -out fresh-key.pem
 printf 'subjectAltName=IP:127.0.0.1\n' >fresh.ext
 openssl req -new -key fresh-key.pem -subj /CN=renewed -out fresh.csr
-openssl x509 -req -in fresh.csr -CA ca.pem -CAkey ca-key.pem -set_serial 77 -days 2 -extfile fresh.ext -out fresh.pem 2>/dev/null
+openssl x509 -req -in fresh.csr -CA ca-key.pem -CAkey ca-key.pem -set_serial 77 -days 2 -extfile fresh.ext -out fresh.pem 2>/dev/null
+openssl x509 -in ca-key.pem >>fresh.pem
 mv fresh-key.pem server-key.pem; mv fresh.pem server.pem"""
 P12 = "openssl pkcs12 -export -inkey fresh-key.pem -in fresh.pem -passout pass: -out other.p12"
 

@@ -291,6 +291,13 @@ groups:
         annotations:
           summary: A shard of broker {{ $labels.instance }} is {{ $value | humanizePercentage }} busy.
           description: If other shards are idle, check the topic's shard.width and partition count, and --log-shards. Otherwise batch more in the clients (linger.ms), or add CPUs.
+      - alert: TailwaterCertificateExpiring
+        expr: min by (job, instance, file) (tailwater_tls_certificate_expiry_timestamp_seconds{job=~".*tailwater.*"}) - time() < 14 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The certificate {{ $labels.file }} of broker {{ $labels.instance }} expires within 14 days, or has expired.
+          description: Replace the file, which the broker then reloads. If you already have, the log says why the reload failed.
       - alert: TailwaterFileDescriptorsLow
         expr: process_open_fds{job=~".*tailwater.*"} / process_max_fds{job=~".*tailwater.*"} > 0.8
         for: 10m

@@ -22,6 +22,7 @@ mod listeners;
 pub(crate) mod log_shards;
 mod otlp;
 mod remote;
+mod unenforced;
 mod unsecured_validator;
 
 use std::collections::BTreeMap;
@@ -226,6 +227,7 @@ fn config_on_cpus(
     // Build the client listeners, and reject the settings that do not suit this kind of broker.
     let listeners = listener_security::listener_configs(settings, cpus.len())?;
     listener_keys::check(settings, &listeners)?;
+    unenforced::check(settings, &listeners)?;
     if let Some(cluster) = &cluster {
         cluster::check_client_addresses(settings, cluster, &listeners)?;
     } else {
@@ -332,6 +334,8 @@ fn security(settings: &Settings) -> Result<SecurityConfig, SettingsError> {
             Ok((user, acls))
         })?,
         audit_log: settings.parse("audit-log", |text| audit_log(text, settings))?,
+        // `Protection::check` sets the remaining fields.
+        ..SecurityConfig::default()
     })
 }
 

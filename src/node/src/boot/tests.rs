@@ -286,8 +286,9 @@ fn per_listener_settings_override_global_ones() {
     );
     assert_eq!(inside.listen.to_string(), "0.0.0.0:9092");
     assert_eq!(outside.advertise.as_ref().unwrap().port, 443);
-    let files = outside.tls.as_ref().unwrap().files().map(Path::to_path_buf);
-    assert_eq!(files.collect::<Vec<_>>(), [Path::new("/outside.pem"); 2]);
+    let tls = outside.tls.as_ref().unwrap();
+    let files = [tls.chain.path(), tls.key.path()];
+    assert_eq!(files, [Some(Path::new("/outside.pem")); 2]);
     let sasl = outside.sasl.as_ref().unwrap();
     assert_eq!(sasl.mechanisms, [Mechanism::Plain]);
     assert_eq!(sasl.session_max[&Mechanism::Plain], Duration::from_secs(60));

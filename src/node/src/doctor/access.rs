@@ -12,13 +12,14 @@ use anyhow::anyhow;
 use tailwater_client::{ScramCredentialInfo, block_on};
 use tailwater_security::ITERATIONS_DEFAULT;
 use tailwater_server::ServerConfig;
-use tailwater_settings::Settings;
 use tailwater_settings::client::Target;
+use tailwater_settings::{Settings, SettingsError};
 use tailwater_terminal::{one_line, shell_word};
 
 use super::CheckInputs;
 use super::finding::Finding;
 use crate::boot;
+use crate::secure::protection::requires_authentication;
 
 const LISTENERS: &str = "listeners";
 const ADMIN_API: &str = "admin API";
@@ -41,17 +42,10 @@ pub(super) struct ListenerAccess {
 
 /// Returns the access-related properties of each listener.
 pub(super) fn listener_access(config: &ServerConfig) -> Vec<ListenerAccess> {
-    let endpoint = |listener: &tailwater_server::ListenerConfig| {
-        use tailwater_security::tls::ClientAuth::Required;
-        let requires_certificate = listener
-            .tls
-            .as_ref()
-            .is_some_and(|tls| tls.client_auth == Required);
-        ListenerAccess {
-            name: listener.name.clone(),
-            address: listener.listen.ip(),
-            requires_authentication: listener.sasl.is_some() || requires_certificate,
-        }
+    let endpoint = |listener: &tailwater_server::ListenerConfig| ListenerAccess {
+        name: listener.name.clone(),
+        address: listener.listen.ip(),
+        requires_authentication: requires_authentication(listener),
     };
     config.listeners.iter().map(endpoint).collect()
 }
@@ -132,6 +126,16 @@ pub(super) fn run_checks(inputs: &CheckInputs) -> Vec<Finding> {
         });
     }
     findings
+}
+
+/// Returns the finding for settings that lack a protection which the data directory has had.
+pub(super) fn lost_protection(error: &SettingsError) -> Finding {
+    Finding::problem(
+        LISTENERS,
+        error.to_string(),
+        "pass the same settings as to `tailwater serve`",
+        "the broker does not start with these settings",
+    )
 }
 
 /// Checks the SCRAM iteration counts on a running broker.

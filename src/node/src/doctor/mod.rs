@@ -15,6 +15,7 @@
 
 mod access;
 mod bucket;
+mod certificates;
 mod contention;
 mod cores;
 mod disk;
@@ -36,7 +37,8 @@ use tailwater_shards as shards;
 use tailwater_terminal::{counted, notice};
 
 use crate::report_format::{print_line, print_output};
-use crate::{boot, cpu_claims};
+use crate::secure::protection::Protection;
+use crate::{boot, cpu_claims, secure};
 use access::AUTHENTICATE_LOOPBACK;
 pub(crate) use contention::warn_at_startup;
 pub(crate) use disk::{device_dir, is_in_memory};
@@ -109,16 +111,22 @@ pub(crate) struct Probes {
 /// Runs all checks for the given broker settings and prints the results. Returns an error if
 /// problems are found, so that scripts can detect them.
 ///
-/// `secure` is the flag `--secure`. `client` is a client properties file for the running broker,
-/// and enables the check of its users' passwords.
-pub(crate) fn doctor(
-    line: &CommandLine,
-    secure: bool,
-    json: bool,
-    client: Option<&Path>,
-) -> anyhow::Result<()> {
-    let settings = boot::settings(line)?;
-    let config = boot::server_config(&settings)?;
+/// `client` is a client properties file for the running broker, and enables the check of its users'
+/// passwords.
+pub(crate) fn doctor(line: &CommandLine, json: bool, client: Option<&Path>) -> anyhow::Result<()> {
+    let mut settings = boot::settings(line)?;
+    let mut protection = Protection::recall(&mut settings)?;
+    let mut secure_dir = None;
+    if settings.switch(secure::SECURE)? {
+        secure::ignore_protocol(&mut settings);
+        secure_dir = Some(secure::directory(&settings)?);
+    }
+
+    let mut config = boot::server_config(&settings)?;
+    let mut lost_protection = None;
+    if secure_dir.is_none() {
+        lost_protection = protection.check(&settings, &mut config).err();
+    }
     for warning in settings.warnings() {
         notice!(
             "warning: {}: {}",
@@ -133,18 +141,23 @@ pub(crate) fn doctor(
     }
 
     let mut inputs = CheckInputs::of(&config, &settings);
-    if secure {
+    if let Some(secure_dir) = &secure_dir {
         // Assume what `--secure` would set up, without generating its files. It leaves a key of the
         // admin API alone if the user has set that key.
         for listener in &mut inputs.listeners {
             listener.requires_authentication = true;
         }
         inputs.is_admin_api_open_locally &= settings.is_set(AUTHENTICATE_LOOPBACK);
-        let secure_dir = crate::secure::directory(&settings)?;
-        inputs.keys.extend(crate::secure::key_files(&secure_dir));
+        inputs.keys.extend(secure::key_files(secure_dir));
     }
 
     let mut findings = run_checks(&System::this(), &inputs, &Probes::run(&inputs));
+    findings.extend(lost_protection.as_ref().map(access::lost_protection));
+    findings.extend(certificates::run_checks(
+        &config,
+        &settings,
+        secure_dir.as_deref(),
+    ));
     findings.extend(encryption::run_checks(&config, &settings));
     if let Some(remote) = &config.remote {
         findings.push(bucket::check(remote, config.encryption.as_ref()));

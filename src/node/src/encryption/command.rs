@@ -5,6 +5,8 @@
 //! operator's *master key*. `generate` creates a master key. `rotate` unwraps the data keys in a
 //! data directory or an object storage bucket with the previous master key, and wraps them with the
 //! new one. The data itself is not rewritten.
+//!
+//! `tailwater keys new-ca` is defined here too, and replaces the CA of `--secure`.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -12,9 +14,12 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow};
-use clap::{Arg, ArgGroup, ArgMatches, Args as _, Command, FromArgMatches as _, value_parser};
+use clap::{
+    Arg, ArgAction, ArgGroup, ArgMatches, Args as _, Command, FromArgMatches as _, value_parser,
+};
 use tailwater_broker::choose_cluster;
 use tailwater_encryption::{MasterKey, MasterKeys};
+use tailwater_security::tls::NameScope;
 use tailwater_storage::StorageConfig;
 use tailwater_terminal::counted;
 use tailwater_tiered::{Bucket, RemoteConfig};
@@ -22,6 +27,7 @@ use uuid::Uuid;
 
 use super::KeyArgs;
 use crate::offline::run_on_shard;
+use crate::secure::authority;
 
 /// A parsed `keys` command.
 #[derive(Debug)]
@@ -34,6 +40,10 @@ pub(crate) enum KeysCommand {
         data_dir: Option<PathBuf>,
         bucket_url: Option<String>,
         cluster_id: Option<Uuid>,
+    },
+    NewCa {
+        dir: PathBuf,
+        hosts: Vec<NameScope>,
     },
 }
 
@@ -80,17 +90,42 @@ impl KeysCommand {
                     .required(true),
             );
 
+        let new_ca = Command::new("new-ca")
+            .about(
+                "Replace the CA that --secure has generated, for example to allow more host names",
+            )
+            .arg(
+                Arg::new("dir")
+                    .required(true)
+                    .value_name("DIR")
+                    .value_parser(value_parser!(PathBuf))
+                    .help("Directory with the generated files, such as data/secure"),
+            )
+            .arg(
+                Arg::new("hosts")
+                    .long("hosts")
+                    .value_name("NAME,...")
+                    .value_delimiter(',')
+                    .action(ArgAction::Append)
+                    .value_parser(value_parser!(NameScope))
+                    .help("Host names, domains and networks to allow besides the current ones"),
+            );
+
         Command::new("keys")
-            .about("Generate and rotate the master key of encryption at rest")
+            .about("Manage the master key of encryption at rest, and the generated CA")
             .subcommand_required(true)
             .arg_required_else_help(true)
-            .subcommands([generate, KeyArgs::augment_args(rotate)])
+            .subcommands([generate, KeyArgs::augment_args(rotate), new_ca])
     }
 
     pub(crate) fn of(matches: &ArgMatches) -> Result<Self, clap::Error> {
         Ok(match matches.subcommand().expect("clap requires one") {
             ("generate", arguments) => Self::Generate {
                 file: arguments.get_one("file").cloned(),
+            },
+            ("new-ca", arguments) => Self::NewCa {
+                dir: arguments.get_one("dir").cloned().expect("clap requires it"),
+                hosts: Vec::from_iter(arguments.get_many("hosts").into_iter().flatten().cloned()),
             },
             (_, arguments) => Self::Rotate {
                 keys: KeyArgs::from_arg_matches(arguments)?,
@@ -105,6 +140,7 @@ impl KeysCommand {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         match self {
             Self::Generate { file } => generate(file.as_deref()),
+            Self::NewCa { dir, hosts } => authority::replace(&dir, &hosts),
             Self::Rotate {
                 keys,
                 data_dir,

@@ -123,7 +123,7 @@ impl Quickstart {
             io::stdout(),
             "\nChecking this host, as `tailwater doctor` does:"
         )?;
-        let checked = doctor::doctor(&line, plan.is_secure, false, None);
+        let checked = doctor::doctor(&line, false, None);
 
         write_new(&self.output, &plan.toml()).with_context(|| format!("cannot write {file}"))?;
         let next_steps = plan.next_steps(&self.output);

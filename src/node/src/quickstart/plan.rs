@@ -12,6 +12,8 @@ use tailwater_client::Address;
 use tailwater_settings::CommandLine;
 use tailwater_storage::SECURE_DIR_NAME;
 
+use crate::secure::SECURE;
+
 /// The kind of installation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Setup {
@@ -107,6 +109,13 @@ impl Plan {
                 "The address that the broker tells clients to use.",
             );
         }
+        if self.is_secure {
+            add(
+                SECURE,
+                "true".to_owned(),
+                "Clients need TLS and a password. The first startup generates both.",
+            );
+        }
         add(
             "admin",
             self.admin.to_string(),
@@ -154,26 +163,19 @@ impl Plan {
             .to_owned();
         for Entry {
             key,
-            mut value,
+            value,
             comment,
         } in self.entries()
         {
             // Writing to a `String` cannot fail.
             let _ = writeln!(text, "\n# {comment}");
-            if key == "listen" && self.is_secure {
-                // Write the protocol into the file. If the user then forgets `--secure`, startup
-                // fails for lack of a certificate instead of opening an unprotected listener.
-                value.insert_str(0, "SASL_SSL://");
-                text.push_str(
-                    "# Start the broker with --secure, which generates the certificates and the \
-                     admin user.\n",
-                );
-            }
 
             // The values have no control characters, so their JSON form is valid TOML.
-            let value = value
-                .parse::<i64>()
-                .map_or_else(|_| Value::from(value), Value::from);
+            let value = match value.parse::<i64>() {
+                Ok(number) => Value::from(number),
+                Err(_) if key == SECURE => Value::from(true),
+                Err(_) => Value::from(value),
+            };
             let _ = writeln!(text, "{key} = {value}");
         }
         text
@@ -182,10 +184,8 @@ impl Plan {
     /// Returns the commands that start the broker from `file` and try it.
     pub(super) fn next_steps(&self, file: &Path) -> String {
         let secure_dir = format!("{}/{SECURE_DIR_NAME}", self.data_dir);
-        let mut secure = "";
         let mut connect = format!("-b {}", quoted(&self.address.to_string()));
         if self.is_secure {
-            secure = " --secure";
             connect = format!("-F {}", quoted(&format!("{secure_dir}/client.properties")));
         }
 
@@ -210,7 +210,7 @@ impl Plan {
         let file = quoted(&file.to_string_lossy());
         let _ = writeln!(
             text,
-            "Start the broker (add `--services console` for the web console):\n  tailwater serve --config {file}{secure}\n"
+            "Start the broker (add `--services console` for the web console):\n  tailwater serve --config {file}\n"
         );
         if let Some(Membership { voters, .. }) = &self.membership {
             let voters = quoted(voters);

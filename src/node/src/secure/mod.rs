@@ -8,8 +8,10 @@
 //! Passwords are never printed, only the paths of the files that contain them. Only their owner can
 //! read those files.
 
+pub(crate) mod authority;
 mod client_files;
 mod listeners;
+pub(crate) mod protection;
 pub(crate) mod services;
 
 use std::collections::BTreeSet;
@@ -20,20 +22,22 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{anyhow, bail};
-use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
-};
 use tailwater_admin::AdminAuth;
-use tailwater_security::tls::Secret;
+use tailwater_security::tls::{InvalidNameScope, Keystore, NameScope, Secret, ServerTls};
 use tailwater_security::{Acl, Token};
 use tailwater_server::{ClusterConfig, FirstUser, ServerConfig};
 use tailwater_settings::secrets::exclude_memory_from_core_dump;
 use tailwater_settings::{Settings, Source, advertised};
 use tailwater_storage::SECURE_DIR_NAME;
 
+use self::authority::{Authority, with_neighbours};
 use self::client_files::ClientFiles;
-use crate::{boot, encryption, machine};
+use crate::{boot, encryption};
+
+/// The key that turns this module on.
+pub(crate) const SECURE: &str = "secure";
+const SECURE_DIR: &str = "secure-dir";
+const AUTHORIZER: &str = "authorizer.class.name";
 
 /// The admin user's name.
 const ADMIN: &str = "admin";
@@ -49,6 +53,14 @@ const PUBLIC_MODE: u32 = 0o644;
 
 /// The file with the admin API's token, which is the same on all nodes.
 const ADMIN_TOKEN: &str = "admin.token";
+
+/// The files with the password of the services' user, and with the secret of delegation tokens.
+const SERVICES_PASSWORD: &str = "services.password";
+const TOKEN_SECRET: &str = "token.secret";
+
+/// The files with the trusted certificates, and with the key that issues the nodes' certificates.
+const CA_CERTIFICATE: &str = "ca.pem";
+const CA_KEY: &str = "ca-key.pem";
 
 /// The files with the node's certificate and its private key.
 const SERVER_CERTIFICATE: &str = "server.pem";
@@ -75,25 +87,12 @@ struct SecureDir {
 pub(crate) fn prepare(settings: &mut Settings) -> anyhow::Result<Secure> {
     let text = |name| settings.value(name).map(|(text, _)| text.to_owned());
 
-    // Reject the settings that would be overwritten below.
-    for key in [
-        "tls-cert",
-        "first-user",
-        "services-user",
-        "ssl.keystore.location",
-        "authorizer.class.name",
-    ] {
-        if text(key).is_some_and(|text| !text.is_empty()) {
-            bail!("--secure conflicts with {key}, which it sets itself: remove one of them");
-        }
+    if let Some(conflict) = conflict(settings) {
+        bail!(conflict);
     }
 
     let listen = text("listen").unwrap_or_default();
     let listen = without_protocol(&listen);
-    if listen.contains("://") || listen.contains(',') {
-        bail!("--secure supports only a single SASL_SSL listener, but listen is `{listen}`");
-    }
-
     let advertise = text("advertise");
     let advertise = without_protocol(advertise.as_deref().unwrap_or(listen));
     let host = client_host(advertise);
@@ -106,10 +105,13 @@ pub(crate) fn prepare(settings: &mut Settings) -> anyhow::Result<Secure> {
 
     // Generate the certificates and the secrets.
     let cluster = secure.use_cluster_files(settings)?;
-    let mut other_names = listeners::host_names(settings);
-    other_names.extend(cluster.iter().map(|cluster| cluster.advertise.host.clone()));
+    let mut hosts = listeners::host_names(settings);
+    hosts.insert(host.clone());
+    hosts.extend(cluster.iter().map(|cluster| cluster.advertise.host.clone()));
+    let names = parse_names(hosts.iter().map(String::as_str))?;
+    let scopes = ca_scopes(settings, &names, cluster.as_ref())?;
     let password = secure
-        .write_files(&host, other_names, cluster.is_some())
+        .write_files(&host, &names, scopes, cluster.is_some())
         .map_err(in_dir)?;
     let services_user =
         services::prepare(&secure, settings).map_err(|error| in_dir(error.into()))?;
@@ -141,7 +143,7 @@ pub(crate) fn prepare(settings: &mut Settings) -> anyhow::Result<Secure> {
         ("tls-key", file(SERVER_KEY)),
         ("first-user", format!("{ADMIN}={}", file("admin.password"))),
         ("super.users", format!("{others}User:{ADMIN}")),
-        ("authorizer.class.name", authorizer.to_owned()),
+        (AUTHORIZER, authorizer.to_owned()),
     ] {
         settings.put(name, value, Source::Flag("--secure".to_owned()));
     }
@@ -151,6 +153,64 @@ pub(crate) fn prepare(settings: &mut Settings) -> anyhow::Result<Secure> {
         client_files: Arc::new(client_files),
         services_user,
     })
+}
+
+/// Returns the reason why `--secure` cannot apply, if it would overwrite one of the settings.
+fn conflict(settings: &Settings) -> Option<String> {
+    let text = |name| settings.value(name).map_or("", |(text, _)| text);
+    for key in [
+        "tls-cert",
+        "first-user",
+        "services-user",
+        "ssl.keystore.location",
+        AUTHORIZER,
+    ] {
+        if !text(key).is_empty() {
+            return Some(format!(
+                "--secure conflicts with {key}, which it sets itself: remove one of them"
+            ));
+        }
+    }
+
+    let listen = without_protocol(text("listen"));
+    let is_single = !listen.contains("://") && !listen.contains(',');
+    (!is_single).then(|| {
+        format!("--secure supports only a single SASL_SSL listener, but listen is `{listen}`")
+    })
+}
+
+/// Makes the settings valid without the generated files, for a command that only inspects them.
+pub(crate) fn ignore_protocol(settings: &mut Settings) {
+    for key in ["listen", "advertise"] {
+        if let Some((address, source)) = settings.value(key) {
+            let address = without_protocol(address).to_owned();
+            let source = source.clone();
+            settings.put(key, address, source);
+        }
+    }
+}
+
+/// Parses the names in a list, and skips its empty items.
+fn parse_names<'a>(
+    names: impl Iterator<Item = &'a str>,
+) -> Result<BTreeSet<NameScope>, InvalidNameScope> {
+    let names = names.filter(|name| !name.trim().is_empty());
+    names.map(str::parse).collect()
+}
+
+/// Returns the names for which a new CA may issue certificates, given this node's `names`.
+fn ca_scopes(
+    settings: &Settings,
+    names: &BTreeSet<NameScope>,
+    cluster: Option<&ClusterConfig>,
+) -> anyhow::Result<BTreeSet<NameScope>> {
+    let voters = cluster.iter().flat_map(|cluster| &cluster.voters);
+    let mut hosts = parse_names(voters.map(|voter| voter.address.host.as_str()))?;
+    hosts.extend(names.iter().cloned());
+
+    let listed = settings.parse("secure-hosts", |text| parse_names(text.split(',')))?;
+    hosts.extend(listed.unwrap_or_default());
+    Ok(with_neighbours(&hosts))
 }
 
 /// Sets a key on behalf of `--secure`, unless the user has set it.
@@ -190,7 +250,7 @@ fn host_and_port(host: &str, port: &str) -> String {
 pub(crate) fn directory(settings: &Settings) -> anyhow::Result<PathBuf> {
     let path = |name| settings.parse(name, |text| std::path::absolute(text));
     let data_dir = path("data-dir")?.unwrap_or_default();
-    let dir = path("secure-dir")?.unwrap_or_else(|| data_dir.join(SECURE_DIR_NAME));
+    let dir = path(SECURE_DIR)?.unwrap_or_else(|| data_dir.join(SECURE_DIR_NAME));
     if settings.is_set(encryption::KEY) && dir.starts_with(data_dir) {
         bail!(
             "--secure would leave private keys and passwords unencrypted in the data directory; \
@@ -203,8 +263,15 @@ pub(crate) fn directory(settings: &Settings) -> anyhow::Result<PathBuf> {
 
 /// Returns the private key files that `--secure` has generated in `dir`.
 pub(crate) fn key_files(dir: &Path) -> impl Iterator<Item = PathBuf> {
-    let files = ["ca-key.pem", SERVER_KEY].map(|name| dir.join(name));
+    let files = [CA_KEY, SERVER_KEY].map(|name| dir.join(name));
     files.into_iter().filter(|file| file.exists())
+}
+
+/// Returns the node's certificate, if `--secure` has generated one in `dir`.
+pub(crate) fn node_certificate(dir: &Path) -> Option<ServerTls> {
+    let file = |name| Keystore::file(dir.join(name));
+    let exists = dir.join(SERVER_CERTIFICATE).exists();
+    exists.then(|| ServerTls::new(file(SERVER_CERTIFICATE), file(SERVER_KEY)))
 }
 
 /// Excludes process memory from core dumps if the broker holds keys or passwords, whichever program
@@ -254,7 +321,7 @@ fn client_port(advertise: &str, listen: &str) -> String {
         .unwrap_or_default()
 }
 
-/// Writes a file atomically, with the permissions `mode`.
+/// Writes a file atomically and durably, with the permissions `mode`.
 fn write(path: &Path, text: &str, mode: u32) -> io::Result<()> {
     let temporary = path.with_extension("new");
 
@@ -267,19 +334,8 @@ fn write(path: &Path, text: &str, mode: u32) -> io::Result<()> {
         .open(&temporary)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
-    fs::rename(temporary, path)
-}
-
-/// Returns the CA's certificate parameters, which together with its key are enough to issue
-/// certificates.
-fn ca_params() -> Result<CertificateParams, rcgen::Error> {
-    let mut params = CertificateParams::new(Vec::new())?;
-    params
-        .distinguished_name
-        .push(DnType::CommonName, "Tailwater's own authority");
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    Ok(params)
+    fs::rename(temporary, path)?;
+    fs::File::open(path.with_file_name("."))?.sync_all()
 }
 
 impl SecureDir {
@@ -298,7 +354,7 @@ impl SecureDir {
         let is_first = settings
             .value("node-id")
             .is_some_and(|(id, _)| id.trim().parse() == Ok(first));
-        let mut shared = ["ca.pem", "ca-key.pem", "admin.password", CLUSTER_SECRET].into_iter();
+        let mut shared = [CA_CERTIFICATE, CA_KEY, "admin.password", CLUSTER_SECRET].into_iter();
         if !is_first && let Some(missing) = shared.find(|name| !self.dir.join(name).exists()) {
             let dir = self.dir.display();
             bail!(
@@ -310,7 +366,7 @@ impl SecureDir {
 
         for (key, name) in [
             ("cluster-secret-file", CLUSTER_SECRET),
-            ("cluster-ca", "ca.pem"),
+            ("cluster-ca", CA_CERTIFICATE),
         ] {
             put_unless_set(settings, key, self.dir.join(name).display().to_string());
         }
@@ -328,21 +384,34 @@ impl SecureDir {
         Ok(secret)
     }
 
-    /// Returns a secret for `purpose` that is the same on all nodes. It is derived from the CA's
-    /// key, which the nodes share.
-    fn derived_secret(&self, purpose: &str) -> io::Result<String> {
-        let key = fs::read_to_string(self.dir.join("ca-key.pem"))?;
-        Ok(tailwater_security::base64(
-            &Token::hmac(purpose, key.trim())[..24],
-        ))
+    /// Writes the files that are missing among those whose secrets all nodes must share.
+    ///
+    /// A node may have been set up from a copy without these files, so their secrets are derived
+    /// from the CA's key. They are stored so that they outlast that key.
+    fn store_derived_secrets(&self) -> io::Result<()> {
+        let key = fs::read_to_string(self.dir.join(CA_KEY))?;
+        for (name, purpose) in [
+            (ADMIN_TOKEN, ADMIN_TOKEN),
+            (SERVICES_PASSWORD, services::USER),
+            (TOKEN_SECRET, services::TOKEN_SECRET_KEY),
+        ] {
+            let path = self.dir.join(name);
+            if !path.try_exists()? {
+                let secret = tailwater_security::base64(&Token::hmac(purpose, key.trim())[..24]);
+                write(&path, &format!("{secret}\n"), SECRET_MODE)?;
+            }
+        }
+        Ok(())
     }
 
     /// Writes the certificates and the secrets, and returns the admin user's password. The node's
-    /// certificate is for `host` and `other_names`.
+    /// certificate is for `names`, which include `host`. If there is no CA, the new one is for
+    /// `ca_scopes`.
     fn write_files(
         &self,
         host: &str,
-        other_names: BTreeSet<String>,
+        names: &BTreeSet<NameScope>,
+        ca_scopes: BTreeSet<NameScope>,
         is_cluster: bool,
     ) -> anyhow::Result<Secret> {
         fs::DirBuilder::new()
@@ -350,67 +419,17 @@ impl SecureDir {
             .mode(0o700)
             .create(&self.dir)?;
 
-        let ca_key = self.load_or_generate_ca()?;
-        self.generate_server_certificate(ca_key, host, other_names)?;
+        let authority = match Authority::load(&self.dir)? {
+            Some(authority) => authority,
+            None => Authority::generate(&self.dir, ca_scopes)?,
+        };
+        authority.issue(&self.dir, host, names)?;
+
         if is_cluster {
             self.secret(CLUSTER_SECRET)?;
         }
-
-        let token = self.derived_secret(ADMIN_TOKEN)?;
-        write(
-            &self.dir.join(ADMIN_TOKEN),
-            &format!("{token}\n"),
-            SECRET_MODE,
-        )?;
+        self.store_derived_secrets()?;
         Ok(Secret(self.secret("admin.password")?))
-    }
-
-    /// Returns the CA's key. The first startup generates the key and the CA's certificate.
-    fn load_or_generate_ca(&self) -> anyhow::Result<KeyPair> {
-        let key_path = self.dir.join("ca-key.pem");
-        if let Ok(pem) = fs::read_to_string(&key_path) {
-            return Ok(KeyPair::from_pem(&pem)?);
-        }
-
-        // Write the key last, because a later startup takes it to mean that the CA is complete.
-        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-        let certificate = ca_params()?.self_signed(&key)?;
-        write(&self.dir.join("ca.pem"), &certificate.pem(), PUBLIC_MODE)?;
-        write(&key_path, &key.serialize_pem(), SECRET_MODE)?;
-        Ok(key)
-    }
-
-    /// Generates the broker's key and certificate. Every startup does this, so that the certificate
-    /// has the current host names.
-    fn generate_server_certificate(
-        &self,
-        ca_key: KeyPair,
-        host: &str,
-        other_names: BTreeSet<String>,
-    ) -> anyhow::Result<()> {
-        let mut names = other_names;
-        names.extend([host, "localhost", "127.0.0.1", "::1"].map(str::to_owned));
-        names.insert(machine::host_name());
-
-        let mut params = CertificateParams::new(Vec::from_iter(names))?;
-        params.distinguished_name.push(DnType::CommonName, host);
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        params.use_authority_key_identifier_extension = true;
-
-        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-        let issuer = Issuer::new(ca_params()?, ca_key);
-        let certificate = params.signed_by(&key, &issuer)?;
-        write(
-            &self.dir.join(SERVER_KEY),
-            &key.serialize_pem(),
-            SECRET_MODE,
-        )?;
-        write(
-            &self.dir.join(SERVER_CERTIFICATE),
-            &certificate.pem(),
-            PUBLIC_MODE,
-        )?;
-        Ok(())
     }
 }
 
@@ -418,7 +437,7 @@ impl SecureDir {
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
-    use tailwater_security::tls::{ClientTls, Keystore, ServerTls};
+    use tailwater_security::tls::{ClientTls, check_handshake};
 
     use super::*;
 
@@ -429,10 +448,12 @@ mod tests {
             dir: dir.path().join("secure"),
         };
         let start = |host: &str| {
+            let names = parse_names([host].into_iter()).unwrap();
+            let scopes = parse_names(["example"].into_iter()).unwrap();
             let client_files = ClientFiles {
                 dir: secure.dir.clone(),
                 address: "broker.example:9092".to_owned(),
-                password: secure.write_files(host, BTreeSet::new(), false).unwrap(),
+                password: secure.write_files(host, &names, scopes, false).unwrap(),
                 service_urls: Vec::new(),
             };
             client_files.write(&[]).unwrap();
@@ -460,20 +481,16 @@ mod tests {
         }
         assert!(!client_files.next_steps().contains(first[1].trim()));
         let file = |name: &str| Keystore::file(secure.dir.join(name));
-        let tls = ServerTls {
-            chain: file("server.pem"),
-            key: file("server-key.pem"),
-            key_password: None,
-            trust: None,
-            client_auth: tailwater_security::tls::ClientAuth::None,
-            versions: Vec::new(),
-            ciphers: Vec::new(),
-        };
-        tls.load().unwrap();
+        let server = ServerTls::new(file("server.pem"), file("server-key.pem"));
         let client = ClientTls {
             trust: Some(file("ca.pem")),
             ..ClientTls::default()
         };
-        client.load().unwrap();
+        check_handshake(
+            client.load().unwrap(),
+            server.load().unwrap(),
+            "other.example",
+        )
+        .unwrap();
     }
 }

@@ -12,10 +12,10 @@ use tailwater_security::{Acl, CLUSTER_NAME, NamePattern, Operation, Permission, 
 use tailwater_server::FirstUser;
 use tailwater_settings::Settings;
 
-use super::{SecureDir, put_unless_set};
+use super::{SERVICES_PASSWORD, SecureDir, TOKEN_SECRET, put_unless_set};
 
-const USER: &str = "tailwater-services";
-const TOKEN_SECRET: &str = "delegation.token.secret.key";
+pub(super) const USER: &str = "tailwater-services";
+pub(super) const TOKEN_SECRET_KEY: &str = "delegation.token.secret.key";
 const EDGE_CLIENT_CONFIG: &str = "edge-client-config";
 const TOPIC_OPERATIONS: &[Operation] = &[
     Operation::Create,
@@ -100,7 +100,7 @@ pub(super) fn prepare(
     settings: &mut Settings,
 ) -> io::Result<Option<(FirstUser, Vec<Acl>)>> {
     // Every node needs the token secret, including a node that runs no service.
-    put_unless_set(settings, TOKEN_SECRET, secure.derived_secret(TOKEN_SECRET)?);
+    put_unless_set(settings, TOKEN_SECRET_KEY, secure.secret(TOKEN_SECRET)?);
 
     // The edge service applies whatever its fleet's file declares, so no fixed ACLs would do.
     if enabled(settings).any(|name| name == "edge") && !settings.is_set(EDGE_CLIENT_CONFIG) {
@@ -120,7 +120,7 @@ pub(super) fn prepare(
     }
 
     let file = secure.dir.join("services.properties");
-    let password = secure.derived_secret(USER)?;
+    let password = secure.secret(SERVICES_PASSWORD)?;
     let properties = format!(
         "security.protocol=SASL_SSL\nsasl.mechanism=SCRAM-SHA-512\nsasl.username={USER}\nsasl.password={password}\n"
     );

@@ -15,7 +15,8 @@ use rustls::sign::CertifiedKey;
 use x509_parser::prelude::X509Certificate;
 use x509_parser::public_key::PublicKey;
 
-use super::{TlsError, parse_certificate};
+use super::reload::{Material, Reloading};
+use super::{TlsError, not_after_s, parse_certificate};
 use crate::asn1::{self, BIT_STRING, EXPLICIT_1, INTEGER, OCTET_STRING, SEQUENCE, encode};
 use crate::keystore::{Keystore, Secret};
 
@@ -94,6 +95,22 @@ impl Identities {
         Ok(Self(identities))
     }
 
+    /// Calls [`Self::load`] now, and again whenever one of the files changes.
+    pub(super) fn watch(
+        chain_store: &Keystore,
+        key_store: &Keystore,
+        key_password: Option<&Secret>,
+        crypto: &Arc<CryptoProvider>,
+    ) -> Result<Arc<Reloading<Self>>, TlsError> {
+        let chain_store = chain_store.clone();
+        let key_store = key_store.clone();
+        let key_password = key_password.cloned();
+        let crypto = Arc::clone(crypto);
+        Reloading::new(vec![chain_store.clone(), key_store.clone()], move || {
+            Self::load(&chain_store, &key_store, key_password.as_ref(), &crypto)
+        })
+    }
+
     /// Returns the identities whose key can sign with one of `schemes`.
     fn supporting(&self, schemes: &[SignatureScheme]) -> impl Iterator<Item = &Arc<CertifiedKey>> {
         self.0
@@ -102,14 +119,22 @@ impl Identities {
     }
 }
 
-impl ResolvesServerCert for Identities {
-    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let suitable = self.supporting(hello.signature_schemes()).next();
-        suitable.or(self.0.first()).cloned()
+impl Material for Identities {
+    fn expiry_s(&self) -> Option<i64> {
+        let certificates = self.0.iter().flat_map(|identity| &identity.cert);
+        certificates.filter_map(|der| not_after_s(der)).min()
     }
 }
 
-impl ResolvesClientCert for Identities {
+impl ResolvesServerCert for Reloading<Identities> {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let identities = self.current();
+        let suitable = identities.supporting(hello.signature_schemes()).next();
+        suitable.or(identities.0.first()).cloned()
+    }
+}
+
+impl ResolvesClientCert for Reloading<Identities> {
     fn resolve(
         &self,
         accepted_issuers: &[&[u8]],
@@ -124,9 +149,10 @@ impl ResolvesClientCert for Identities {
         };
 
         // Prefer an identity from a CA that the server names.
-        let preferred = self.supporting(schemes).find(has_accepted_issuer);
+        let identities = self.current();
+        let preferred = identities.supporting(schemes).find(has_accepted_issuer);
         preferred
-            .or_else(|| self.supporting(schemes).next())
+            .or_else(|| identities.supporting(schemes).next())
             .cloned()
     }
 

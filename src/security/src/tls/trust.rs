@@ -5,6 +5,7 @@
 //! *anchor*, a trusted certificate that may issue others. This module adds the checks that Java
 //! makes and webpki omits, such as key usage.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use rustls::crypto::WebPkiSupportedAlgorithms;
@@ -14,9 +15,18 @@ use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
 use x509_parser::prelude::{X509Certificate, X509Version};
 use x509_parser::public_key::PublicKey;
 
+use super::reload::{Material, Reloading};
 use super::v1::EndEntity;
-use super::{TlsError, parse_certificate};
+use super::{TlsError, not_after_s, parse_certificate};
 use crate::keystore::Keystore;
+
+/// The locations of the system's CA bundle on common distributions.
+const SYSTEM_ROOTS: [&str; 4] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/cert.pem",
+    "/etc/ssl/ca-bundle.pem",
+];
 
 /// The certificates that peers are verified against.
 #[derive(Debug, Default)]
@@ -28,6 +38,15 @@ pub(super) struct Trust {
     /// The subjects of all trusted certificates, which a listener sends so that a client can choose
     /// a certificate.
     pub(super) subjects: Vec<DistinguishedName>,
+    /// The Unix time in seconds at which the last certificate expires. Earlier ones do not count,
+    /// because truststores often keep CAs that are no longer used. `None` for the system's CAs.
+    expiry_s: Option<i64>,
+}
+
+impl Material for Trust {
+    fn expiry_s(&self) -> Option<i64> {
+        self.expiry_s
+    }
 }
 
 /// The result of a successful verification.
@@ -42,6 +61,7 @@ impl Trust {
     pub(super) fn load(store: &Keystore) -> Result<Self, TlsError> {
         let mut trust = Self::default();
         for der in store.trusted_certificates()? {
+            trust.expiry_s = trust.expiry_s.max(not_after_s(&der));
             trust
                 .add(der)
                 .ok_or_else(|| TlsError::MalformedTrustedCertificate(store.name()))?;
@@ -49,8 +69,41 @@ impl Trust {
         Ok(trust)
     }
 
+    /// Loads a configured truststore, and again whenever its file changes.
+    pub(super) fn watch(store: &Keystore) -> Result<Arc<Reloading<Self>>, TlsError> {
+        let store = store.clone();
+        Reloading::new(vec![store.clone()], move || Self::load(&store))
+    }
+
+    /// Loads the CAs in `SSL_CERT_FILE`, or in the system's bundle if that variable is not set, and
+    /// again whenever the file changes. If the file is unreadable, nothing is trusted. There is no
+    /// fallback, because the variable may have been set to exclude the public CAs.
+    pub(super) fn watch_system() -> Result<Arc<Reloading<Self>>, TlsError> {
+        let variable = std::env::var_os("SSL_CERT_FILE").filter(|path| !path.is_empty());
+        let paths = match &variable {
+            Some(path) => vec![Path::new(path)],
+            None => SYSTEM_ROOTS.map(Path::new).to_vec(),
+        };
+
+        for path in paths {
+            let store = Keystore::file(path);
+            let watched = Reloading::new(vec![store.clone()], move || {
+                let mut trust = Self::default();
+                for certificate in store.trusted_certificates()? {
+                    // One malformed certificate must not disable the whole system bundle.
+                    let _added = trust.add(certificate);
+                }
+                Ok(trust)
+            });
+            if watched.is_ok() {
+                return watched;
+            }
+        }
+        Reloading::new(Vec::new(), || Ok(Self::default()))
+    }
+
     /// Adds a certificate. Returns `None` if it is malformed.
-    pub(super) fn add(&mut self, der: CertificateDer<'static>) -> Option<()> {
+    fn add(&mut self, der: CertificateDer<'static>) -> Option<()> {
         let certificate = parse_certificate(&der)?;
         if may_issue(&certificate) {
             self.anchors

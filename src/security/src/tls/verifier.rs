@@ -5,6 +5,8 @@
 //! pass each certificate to rustls through [`EndEntity`], which presents an X.509 v1 certificate as
 //! v3, because rustls cannot parse v1.
 
+use std::sync::{Arc, OnceLock};
+
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
@@ -16,15 +18,56 @@ use webpki::KeyUsage;
 use x509_parser::prelude::GeneralName;
 
 use super::parse_certificate;
+use super::reload::Reloading;
 use super::trust::Trust;
 use super::v1::EndEntity;
 
 /// A listener's verifier of client certificates.
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
-    pub(super) trust: Trust,
-    pub(super) is_required: bool,
-    pub(super) algorithms: WebPkiSupportedAlgorithms,
+    trust: Arc<Reloading<Trust>>,
+    is_required: bool,
+    algorithms: WebPkiSupportedAlgorithms,
+    hints: Hints,
+}
+
+/// The subjects of a truststore, followed by those of its later versions.
+///
+/// rustls borrows the subjects from the verifier, so a reload cannot free the earlier ones. The
+/// list grows only when an operator changes the set of CAs.
+#[derive(Debug)]
+struct Hints {
+    subjects: Vec<DistinguishedName>,
+    next: OnceLock<Box<Hints>>,
+}
+
+impl Hints {
+    fn of(trust: &Trust) -> Self {
+        Self {
+            subjects: trust.subjects.clone(),
+            next: OnceLock::new(),
+        }
+    }
+
+    fn matches(&self, trust: &Trust) -> bool {
+        let own = self.subjects.iter().map(AsRef::<[u8]>::as_ref);
+        own.eq(trust.subjects.iter().map(AsRef::<[u8]>::as_ref))
+    }
+}
+
+impl ClientVerifier {
+    pub(super) fn new(
+        trust: Arc<Reloading<Trust>>,
+        is_required: bool,
+        algorithms: WebPkiSupportedAlgorithms,
+    ) -> Self {
+        Self {
+            hints: Hints::of(&trust.current()),
+            trust,
+            is_required,
+            algorithms,
+        }
+    }
 }
 
 impl ClientCertVerifier for ClientVerifier {
@@ -33,7 +76,16 @@ impl ClientCertVerifier for ClientVerifier {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &self.trust.subjects
+        let mut hints = &self.hints;
+        while let Some(next) = hints.next.get() {
+            hints = next;
+        }
+
+        let trust = self.trust.current();
+        if !hints.matches(&trust) {
+            hints = hints.next.get_or_init(|| Box::new(Hints::of(&trust)));
+        }
+        &hints.subjects
     }
 
     fn verify_client_cert(
@@ -42,7 +94,7 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.trust.verify(
+        self.trust.current().verify(
             certificate,
             intermediates,
             KeyUsage::client_auth(),
@@ -100,7 +152,7 @@ pub(super) enum HostnameCheck {
 #[derive(Debug)]
 pub(super) struct ServerVerifier {
     /// `None` accepts any certificate. The handshake signature is verified in any case.
-    pub(super) trust: Option<Trust>,
+    pub(super) trust: Option<Arc<Reloading<Trust>>>,
     pub(super) hostname_check: HostnameCheck,
     pub(super) algorithms: WebPkiSupportedAlgorithms,
 }
@@ -117,7 +169,7 @@ impl ServerCertVerifier for ServerVerifier {
         let Some(trust) = &self.trust else {
             return Ok(ServerCertVerified::assertion());
         };
-        let verified = trust.verify(
+        let verified = trust.current().verify(
             certificate,
             intermediates,
             KeyUsage::server_auth(),

@@ -28,6 +28,11 @@ pub struct SecurityConfig {
     /// The truststore for the certificates of other nodes; `None` means the truststore of the first
     /// TLS listener.
     pub cluster_trust: Option<Keystore>,
+    /// Whether the broker refuses to serve clients if it has stored ACLs and no authorizer.
+    pub acls_need_authorizer: bool,
+    /// Whether the broker refuses to serve clients if it has stored users and no authorizer. Set
+    /// this only if no listener authenticates its clients.
+    pub users_need_authentication: bool,
 }
 
 /// A user that is created at first startup.

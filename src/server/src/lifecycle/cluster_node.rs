@@ -102,6 +102,8 @@ enum NodeFailure {
     RemoteStorage(MetadataError),
     #[error(transparent)]
     FirstUser(#[from] refresh::FirstUserError),
+    #[error(transparent)]
+    UnenforcedAccess(#[from] refresh::UnenforcedAccess),
 }
 
 /// One shard's part of a cluster node: its server for the cluster listener, and its replica
@@ -151,17 +153,17 @@ impl ClusterShard {
     }
 }
 
-/// The control plane and the tasks of the cluster listener. Lives on shard 0.
+/// The control plane and the task of the cluster listener. Lives on shard 0.
 pub(super) struct RunningNode {
     node: Node,
-    tasks: [Task<()>; 2],
+    accepting: Task<()>,
 }
 
 impl RunningNode {
     /// Closes the cluster listener and stops the control plane. `is_synced` says whether every
     /// shard has made its records durable.
     pub(super) async fn stop(self, is_synced: bool) {
-        drop(self.tasks);
+        drop(self.accepting);
         self.node.stop(is_synced).await;
     }
 }
@@ -283,15 +285,9 @@ impl ShardMain {
                     .await,
             );
         };
-        let tasks = [
-            spawn("cluster listener", accept_peers(listener, dispatch)),
-            spawn(
-                "cluster certificates",
-                cluster.security.clone().refresh_periodically(),
-            ),
-        ];
+        let accepting = spawn("cluster listener", accept_peers(listener, dispatch));
         Ok(StartedNode {
-            running: RunningNode { node, tasks },
+            running: RunningNode { node, accepting },
             listeners,
             info,
             unnamed_torn_writes,
@@ -348,7 +344,8 @@ impl ShardMain {
     /// Waits until the node has joined the cluster, and then accepts clients forever.
     ///
     /// # Errors
-    /// The controller rejects the first user, or a topic is tiered and this node has no bucket.
+    /// The controller rejects the first user, a topic is tiered and this node has no bucket, or the
+    /// cluster has ACLs and this node has no authorizer.
     async fn serve_clients(
         self: &Rc<Self>,
         node: &Node,
@@ -367,6 +364,7 @@ impl ShardMain {
             .image()
             .check_remote_storage()
             .map_err(NodeFailure::RemoteStorage)?;
+        refresh::check_access_is_enforced(&broker, &self.context.config)?;
 
         // Create the configured users before any client tries to authenticate.
         if let Some(first) = &self.context.config.security.first_user {

@@ -407,6 +407,8 @@ impl ShardMain {
                 .boxed_local()
                 .await?;
         } else {
+            refresh::check_access_is_enforced(&broker, &self.context.config)
+                .map_err(StartError::config)?;
             broker.check_bucket().boxed_local().await;
         }
 

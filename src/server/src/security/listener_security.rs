@@ -2,16 +2,14 @@
 //! OAuth identity provider.
 //!
 //! Startup creates one [`ListenerSecurity`] per listener, which all threads share. New connections
-//! read it. A periodic task calls `renew` and `keys_due` to pick up a replaced certificate or
-//! rotated keys without a restart. A certificate counts as replaced when the *stamp* of its files
-//! (path, inode, size and modification time) has changed.
+//! read it. A periodic task calls `use_keystore` and `keys_due` to pick up a keystore from the
+//! dynamic configuration, and rotated keys. Replaced files need no call, because every TLS
+//! configuration follows its files by itself.
 
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use tailwater_security::oauth::Validator;
-use tailwater_security::tls::{ServerTls, TlsError};
+use tailwater_security::tls::{ServerTls, TlsError, reload_changed_files};
 use tailwater_security::{Account, Mapping, MappingError, Principal};
 use tailwater_shards::Instant;
 
@@ -40,13 +38,21 @@ pub(crate) struct ListenerSecurity {
     mapping: Mapping,
 }
 
-/// A TLS configuration that can be reloaded.
+/// A TLS configuration whose keystore can be changed dynamically.
 #[derive(Debug)]
 struct Certificates {
     source: ServerTls,
     current: RwLock<Arc<rustls::ServerConfig>>,
-    /// The metadata of the files when they were last loaded.
-    stamp: Mutex<Stamp>,
+    keystore: Mutex<DynamicKeystore>,
+}
+
+/// The values of a listener's dynamic `ssl.keystore.location`, where `None` means that it is unset.
+#[derive(Debug, Default)]
+struct DynamicKeystore {
+    /// The last value that could be loaded.
+    in_use: Option<String>,
+    /// The last value, whether or not it could be loaded.
+    requested: Option<String>,
 }
 
 /// An invalid security setting or file of a listener.
@@ -71,38 +77,6 @@ struct KeyLoad {
     succeeded: bool,
 }
 
-/// The path and version of each file of a TLS configuration. An unreadable file has no version.
-type Stamp = Vec<(PathBuf, Option<FileVersion>)>;
-
-/// The metadata that changes when a file is modified or replaced.
-#[derive(Debug, PartialEq, Eq)]
-struct FileVersion {
-    inode: u64,
-    bytes: u64,
-    modified_s: i64,
-    modified_ns: i64,
-}
-
-#[expect(
-    clippy::disallowed_methods,
-    reason = "runs before the shards start, or on a worker thread"
-)]
-fn stamp(source: &ServerTls) -> Stamp {
-    let version_of = |path: &Path| {
-        let metadata = std::fs::metadata(path).ok()?;
-        Some(FileVersion {
-            inode: metadata.ino(),
-            bytes: metadata.len(),
-            modified_s: metadata.mtime(),
-            modified_ns: metadata.mtime_nsec(),
-        })
-    };
-    source
-        .files()
-        .map(|path| (path.to_owned(), version_of(path)))
-        .collect()
-}
-
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -124,7 +98,7 @@ impl ListenerSecurity {
 
         let tls = match &config.tls {
             Some(source) => Some(Certificates {
-                stamp: Mutex::new(stamp(source)),
+                keystore: Mutex::default(),
                 current: RwLock::new(source.load().map_err(invalid_tls)?),
                 source: source.clone(),
             }),
@@ -180,34 +154,42 @@ impl ListenerSecurity {
         certificates.source.with_keystore(file).load().map(|_| ())
     }
 
-    /// Reloads the certificates if their files or paths have changed. That affects only new
-    /// connections. `file` is the keystore that was configured dynamically since startup, if any.
-    /// Returns whether the certificates were reloaded.
+    /// Makes new connections use `file`, the keystore of the dynamic configuration, or else the
+    /// keystore of the startup. Returns whether that is another keystore than before.
     ///
     /// # Errors
-    /// Loading failed. The previous certificates stay in use.
-    pub(crate) fn renew(&self, file: Option<&str>) -> Result<bool, TlsError> {
+    /// Loading failed, and the previous certificates stay in use. Further calls with the same
+    /// `file` retry, but do not repeat the error.
+    pub(crate) fn use_keystore(&self, file: Option<String>) -> Result<bool, TlsError> {
         let Some(certificates) = &self.tls else {
             return Ok(false);
         };
-        let source = match file {
-            Some(file) => certificates.source.with_keystore(file),
-            None => certificates.source.clone(),
-        };
+        let mut keystore = lock(&certificates.keystore);
+        let is_retry = keystore.requested == file;
+        keystore.requested.clone_from(&file);
 
-        let fresh = stamp(&source);
-        if *lock(&certificates.stamp) == fresh {
+        if keystore.in_use == file {
+            // As in Kafka, setting the same path again takes effect before the response.
+            if file.is_some() {
+                reload_changed_files();
+            }
             return Ok(false);
         }
 
-        // Store the stamp before loading, so that a broken file is reported once and not at every
-        // check.
-        *lock(&certificates.stamp) = fresh;
-        let loaded = source.load()?;
+        let source = match &file {
+            Some(file) => certificates.source.with_keystore(file),
+            None => certificates.source.clone(),
+        };
+        let loaded = match source.load() {
+            Ok(loaded) => loaded,
+            Err(_) if is_retry => return Ok(false),
+            Err(error) => return Err(error),
+        };
         *certificates
             .current
             .write()
             .unwrap_or_else(PoisonError::into_inner) = loaded;
+        keystore.in_use = file;
         Ok(true)
     }
 

@@ -22,12 +22,10 @@ use tailwater_security::tls::{
 use tailwater_security::{
     Account, Credential, ITERATIONS_DEFAULT, Principal, SaltedPassword, Scram,
 };
-use tailwater_shards::{sleep, spawn_blocking_io};
 
 use super::ListenerSecurity;
 use super::listener_security::ListenerError;
 use crate::config::{CLUSTER_LISTENER, ListenerConfig, Mechanism, OAuth, Sasl, ServerConfig};
-use crate::constants::SECURITY_REFRESH_INTERVAL;
 
 const MECHANISM: Scram = Scram::Sha512;
 
@@ -38,13 +36,10 @@ const PEER_USER: &str = "tailwater-node";
 /// and so that one challenge serves both secrets during a rotation.
 const SALT: &[u8] = b"tailwater cluster secret";
 
-/// The security state of the cluster listener and of the connections to other nodes. Clones share
-/// state.
-#[derive(Clone)]
+/// The security state of the cluster listener and of the connections to other nodes.
 pub(crate) struct PeerSecurity {
     pub(crate) listener: Arc<ListenerSecurity>,
     pub(crate) connector: PeerConnector,
-    client_tls: Option<ClientTls>,
 }
 
 /// An invalid setting or file for the traffic between nodes.
@@ -145,42 +140,6 @@ impl PeerSecurity {
         Ok(Self {
             listener: Arc::new(listener),
             connector,
-            client_tls,
         })
-    }
-
-    /// Reloads the certificate and the truststore whenever their files change. Returns at once
-    /// without TLS.
-    pub(crate) async fn refresh_periodically(self) {
-        if self.client_tls.is_none() {
-            return;
-        }
-
-        loop {
-            sleep(SECURITY_REFRESH_INTERVAL).await;
-            let this = self.clone();
-            match spawn_blocking_io(move || this.renew()).await {
-                Ok(false) => {}
-                Ok(true) => tracing::info!(listener = CLUSTER_LISTENER, "TLS certificate reloaded"),
-                Err(error) => {
-                    tracing::error!(
-                        listener = CLUSTER_LISTENER,
-                        %error,
-                        "failed to reload the TLS certificate; keeping the previous one"
-                    );
-                }
-            }
-        }
-    }
-
-    /// Reloads both directions' TLS configuration if the listener's files have changed. Returns
-    /// whether they had changed.
-    fn renew(&self) -> Result<bool, TlsError> {
-        // `None` ignores any keystore that was configured dynamically.
-        let is_renewed = self.listener.renew(None)?;
-        if is_renewed && let Some(tls) = &self.client_tls {
-            self.connector.set_tls(tls.load()?);
-        }
-        Ok(is_renewed)
     }
 }

@@ -1,5 +1,5 @@
-//! Security tasks that no request drives: creating the configured users at startup, reloading
-//! certificates and OAuth keys (JWKS), and deleting expired delegation tokens.
+//! Security tasks that no request drives: checking and creating users at startup, loading dynamic
+//! keystores and OAuth keys (JWKS), and deleting expired delegation tokens.
 //!
 //! The *first user* is a SCRAM user that the configuration names, so that someone can authenticate
 //! to a new cluster. The tasks run on shard 0, the first of the server's threads, with file and
@@ -15,7 +15,7 @@ use tailwater_security::{Account, Acl, Decoy, ITERATIONS_DEFAULT, Scram, Shape, 
 use tailwater_shards::{Instant, expiry_clock_ms, now, sleep, spawn_blocking, spawn_blocking_io};
 
 use super::ListenerSecurity;
-use crate::config::FirstUser;
+use crate::config::{FirstUser, ServerConfig};
 use crate::constants::{FIRST_USER_RETRY, SECURITY_REFRESH_INTERVAL};
 use crate::error::StartError;
 use crate::shard::Shard;
@@ -41,6 +41,40 @@ impl FirstUserError {
             error,
         }
     }
+}
+
+/// Stored access rules that the configuration would not enforce.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the cluster has {0}, so every client could read and change everything: start with --secure or \
+     with your security settings, or turn the protection off with --secure=false"
+)]
+pub(crate) struct UnenforcedAccess(&'static str);
+
+/// Checks that the stored ACLs and users have an effect, as far as the configuration demands it.
+pub(crate) fn check_access_is_enforced(
+    broker: &Broker,
+    config: &ServerConfig,
+) -> Result<(), UnenforcedAccess> {
+    let image = broker.image();
+    if image.settings().access.is_some() {
+        return Ok(());
+    }
+
+    // The broker creates the ACLs of the services' user even without an authorizer.
+    let services_user = config.security.services_user.as_ref();
+    let services_principal = services_user.map(|(user, _)| format!("User:{}", user.name));
+    let is_operators = |acl: Acl| Some(&*acl.principal) != services_principal.as_deref();
+    if config.security.acls_need_authorizer && image.security().acls.iter().any(is_operators) {
+        return Err(UnenforcedAccess("ACLs, but this broker has no authorizer"));
+    }
+
+    if config.security.users_need_authentication && !image.security().credentials.is_empty() {
+        return Err(UnenforcedAccess(
+            "users, but no listener of this broker authenticates clients",
+        ));
+    }
+    Ok(())
 }
 
 /// Creates the first user's SCRAM credentials, unless the user already exists.
@@ -167,7 +201,7 @@ fn prefix(listener_security: &ListenerSecurity) -> String {
     format!("listener.name.{}.", listener_security.name.to_lowercase())
 }
 
-/// Reloads changed certificates of all listeners, for new connections. On failure the previous
+/// Applies the dynamically configured keystores to new connections. On failure the previous
 /// certificate stays in use, and the error is logged once.
 pub(crate) async fn renew_certificates(
     broker: &Broker,
@@ -190,7 +224,7 @@ pub(crate) async fn renew_certificates(
 
         let renewing = Arc::clone(listener_security);
         let name = &*listener_security.name;
-        match spawn_blocking_io(move || renewing.renew(file.as_deref())).await {
+        match spawn_blocking_io(move || renewing.use_keystore(file)).await {
             Ok(false) => {}
             Ok(true) => tracing::info!(listener = name, "TLS certificate reloaded"),
             Err(reason) => {

@@ -6,6 +6,7 @@
 //! the response.
 
 use std::borrow::Cow;
+use std::fmt::Write as _;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
@@ -116,7 +117,7 @@ impl Metrics {
 
     /// Returns the metrics that `caller` may see.
     pub(crate) async fn response(&self, caller: Caller) -> Result<Response, ServiceError> {
-        let mut text = String::new();
+        let mut text = certificate_expiries();
         let encoded = prometheus_client::encoding::text::encode(&mut text, &lock(&self.registry));
         encoded.map_err(|_| ServiceError::Internal)?;
 
@@ -127,6 +128,24 @@ impl Metrics {
         }
         Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], text).into_response())
     }
+}
+
+/// Encodes the expiries of the process's certificates. The metric is not in a service's registry,
+/// because it has the same name as the broker's, without the service's prefix.
+fn certificate_expiries() -> String {
+    const NAME: &str = "tailwater_tls_certificate_expiry_timestamp_seconds";
+
+    let mut text = String::new();
+    for (file, expiry_s) in tailwater_security::tls::expiries_in_use() {
+        // Writing to a `String` cannot fail.
+        if text.is_empty() {
+            let _ = writeln!(text, "# HELP {NAME} Expiry of the certificates in use.");
+            let _ = writeln!(text, "# TYPE {NAME} gauge");
+        }
+        let file = file.replace('\\', r"\\").replace('"', r#"\""#);
+        let _ = writeln!(text, "{NAME}{{file=\"{file}\"}} {expiry_s}");
+    }
+    text
 }
 
 /// Adds the [`Route`] to the response of a matched route.

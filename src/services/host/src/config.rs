@@ -62,6 +62,10 @@ pub(crate) struct Endpoint {
     pub(crate) sasl_mechanisms: Vec<String>,
     pub(crate) host_names: Vec<String>,
     pub(crate) trusted_proxies: Vec<String>,
+    /// The broker's copy of the TLS configuration. It follows the same files as the child's, and
+    /// thereby puts their expiry into the broker's metrics.
+    #[serde(skip)]
+    pub(crate) monitored_tls: Option<Arc<rustls::ServerConfig>>,
 }
 
 /// A service that other services call, such as the schema registry.
@@ -117,16 +121,12 @@ impl Endpoint {
         prefix: &str,
     ) -> Result<Option<Arc<rustls::ServerConfig>>, HostError> {
         let tls = self.certificate.as_ref().map(|(chain, key)| ServerTls {
-            chain: Keystore::file(chain),
-            key: Keystore::file(key),
-            key_password: None,
             trust: self.client_ca.as_ref().map(Keystore::file),
             client_auth: match self.client_ca {
                 Some(_) => ClientAuth::Requested,
                 None => ClientAuth::None,
             },
-            versions: Vec::new(),
-            ciphers: Vec::new(),
+            ..ServerTls::new(Keystore::file(chain), Keystore::file(key))
         });
         let tls = tls.as_ref().map(ServerTls::load).transpose();
         tls.map_err(|error| HostError::Certificate {

@@ -70,15 +70,18 @@ pub(crate) fn validate(
     let mut endpoint = endpoint(service.name(), prefix, settings, security)?;
     service.check_mechanisms(settings, &endpoint.sasl_mechanisms)?;
 
-    // Load the certificate and, below, the credentials only as a check. A file that the child could
-    // not load then fails the startup.
-    endpoint.load_tls(prefix)?;
+    // Load the certificate and, below, the credentials, so that a file that the child could not
+    // load fails the startup.
+    endpoint.monitored_tls = endpoint.load_tls(prefix)?;
     if let Some(key) = declared_key(service, "client-ca")
         && let Some(file) = settings.path(&key)
     {
         endpoint.client_ca = Some(file);
         let reason = match endpoint.load_tls(prefix) {
-            Ok(Some(_)) => None,
+            Ok(Some(tls)) => {
+                endpoint.monitored_tls = Some(tls);
+                None
+            }
             Ok(None) => Some(format!(
                 "client certificates need TLS: set --{prefix}-tls-cert"
             )),
@@ -165,6 +168,7 @@ pub(crate) fn endpoint(
     Ok(Endpoint {
         certificate,
         client_ca: None,
+        monitored_tls: None,
         sasl_mechanisms: offered_mechanisms(security, allows_insecure, prefix)?,
         host_names: host_names(settings, &format!("{prefix}-hosts"))?,
         trusted_proxies: list(
