@@ -16,6 +16,8 @@ use object_store::client::{
 use reqwest::StatusCode;
 use reqwest::header::RANGE;
 
+use crate::renewal::AnnouncedExpiry;
+
 /// The maximum size of a response other than a requested range of an object. A larger one fails the
 /// request.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
@@ -24,8 +26,11 @@ const RESPONSE_BYTES_MAX: usize = 32 << 20;
 const CODE_CHARS_MAX: usize = 64;
 
 /// The factory of [`BoundedClient`]s.
-#[derive(Debug)]
-pub(crate) struct BoundedConnector;
+#[derive(Debug, Default)]
+pub(crate) struct BoundedConnector {
+    /// The receiver of the successful responses, if the clients request credentials.
+    pub(crate) announced_expiry: Option<AnnouncedExpiry>,
+}
 
 impl HttpConnector for BoundedConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
@@ -36,15 +41,20 @@ impl HttpConnector for BoundedConnector {
             reason = "ring has no post-quantum algorithms, but builds without cmake"
         )]
         let _installed = rustls::crypto::ring::default_provider().install_default();
-        let client = ReqwestConnector::default().connect(options)?;
-        Ok(HttpClient::new(BoundedClient(client)))
+        Ok(HttpClient::new(BoundedClient {
+            client: ReqwestConnector::default().connect(options)?,
+            announced_expiry: self.announced_expiry.clone(),
+        }))
     }
 }
 
 /// A client that limits the size of responses, and reduces an error response to its code in
 /// brackets.
 #[derive(Debug)]
-struct BoundedClient(HttpClient);
+struct BoundedClient {
+    client: HttpClient,
+    announced_expiry: Option<AnnouncedExpiry>,
+}
 
 impl HttpService for BoundedClient {
     // This is the signature that `async_trait` generates.
@@ -58,7 +68,7 @@ impl HttpService for BoundedClient {
     {
         Box::pin(async move {
             let is_ranged = request.headers().contains_key(RANGE);
-            let response = self.0.execute(request).await?;
+            let response = self.client.execute(request).await?;
             if is_ranged && response.status() == StatusCode::PARTIAL_CONTENT {
                 // Stream a requested range without a limit here. Its reader stops at the announced
                 // length.
@@ -83,6 +93,8 @@ impl HttpService for BoundedClient {
             // finds the code in the message of `object_store`.
             if !head.status.is_success() {
                 body = format!("[{}]", error_code(&String::from_utf8_lossy(&body))).into_bytes();
+            } else if let Some(expiry) = &self.announced_expiry {
+                expiry.observe(&String::from_utf8_lossy(&body));
             }
             Ok(HttpResponse::from_parts(head, body.into()))
         })

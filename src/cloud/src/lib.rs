@@ -21,6 +21,8 @@ mod aws_profile;
 mod error;
 mod http;
 mod provider;
+mod renewal;
+mod runtime;
 mod store;
 
 pub use error::{OpenError, VariableError, classify_lookup, describe};

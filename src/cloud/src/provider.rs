@@ -1,7 +1,7 @@
 //! Builds the `object_store` client for a cloud provider (S3, Google Cloud Storage or Azure) when a
 //! bucket is opened.
 //!
-//! [`build_client`] takes the endpoint and the credentials from the provider's usual environment
+//! [`client_factory`] takes the endpoint and the credentials from the provider's usual environment
 //! variables, such as `AWS_REGION`. It validates them first, so that a bad value fails at startup
 //! and not in every request.
 
@@ -21,6 +21,8 @@ use reqwest::Url;
 
 use crate::error::VariableError;
 use crate::http::BoundedConnector;
+use crate::renewal::{AnnouncedExpiry, RenewingProvider};
+use crate::runtime::DetachedRuntime;
 use crate::{OpenError, aws_profile};
 
 /// The limit on one HTTP request, including its body. Callers normally give up earlier.
@@ -44,14 +46,17 @@ pub(crate) trait ProviderClient:
 
 impl<T: object_store::ObjectStore + PaginatedListStore> ProviderClient for T {}
 
-/// Builds the client for a URL's scheme. Reads credential and certificate files, but sends no
+/// A function that builds clients for one bucket. They share their credentials, but no connection.
+pub(crate) type ClientFactory = Box<dyn Fn() -> Result<Box<dyn ProviderClient>, OpenError>>;
+
+/// Returns the factory for a URL's scheme. Reads credential and certificate files, but sends no
 /// request.
-pub(crate) fn build_client(
+pub(crate) fn client_factory(
     scheme: &str,
     bucket: &str,
     variables: impl IntoIterator<Item = (OsString, OsString)>,
     max_retries: usize,
-) -> Result<Box<dyn ProviderClient>, OpenError> {
+) -> Result<ClientFactory, OpenError> {
     // A value that comes from a file, such as a Kubernetes secret, often ends in a newline.
     let mut environment: Environment = variables
         .into_iter()
@@ -65,7 +70,6 @@ pub(crate) fn build_client(
     macro_rules! configured {
         ($builder:expr, $prefix:literal) => {{
             let builder = $builder
-                .with_http_connector(BoundedConnector)
                 .with_client_options(ClientOptions::new().with_timeout(REQUEST_TIMEOUT))
                 .with_retry(RetryConfig {
                     max_retries,
@@ -75,6 +79,25 @@ pub(crate) fn build_client(
             options.fold(builder, |builder, (key, value)| {
                 builder.with_config(key, value)
             })
+        }};
+    }
+
+    // `object_store` builds its provider of credentials only as part of a client.
+    macro_rules! factory {
+        ($builder:expr) => {{
+            let builder = $builder;
+            let expiry = AnnouncedExpiry::default();
+            let connector = BoundedConnector {
+                announced_expiry: Some(expiry.clone()),
+            };
+            let source = builder.clone().with_http_connector(connector).build()?;
+            let credentials = RenewingProvider::wrap(Arc::clone(source.credentials()), expiry);
+
+            let builder = builder
+                .with_http_connector(BoundedConnector::default())
+                .with_credentials(credentials);
+            let factory: ClientFactory = Box::new(move || Ok(Box::new(builder.clone().build()?)));
+            factory
         }};
     }
 
@@ -92,11 +115,11 @@ pub(crate) fn build_client(
             // Every compatible server has DeleteObject, but not every one has DeleteObjects.
             let builder =
                 configured!(AmazonS3Builder::new(), "AWS_").with_disable_bulk_delete(true);
-            Box::new(builder.with_bucket_name(bucket).build()?)
+            factory!(builder.with_bucket_name(bucket))
         }
         "gs" => {
             let builder = configured!(GoogleCloudStorageBuilder::new(), "GOOGLE_");
-            Box::new(builder.with_bucket_name(bucket).build()?)
+            factory!(builder.with_bucket_name(bucket))
         }
         "az" => {
             // Accept the variable names that the Azure CLI and App Service use, by renaming them to
@@ -111,7 +134,7 @@ pub(crate) fn build_client(
                 }
             }
             let builder = configured!(MicrosoftAzureBuilder::new(), "AZURE_");
-            Box::new(builder.with_container_name(bucket).build()?)
+            factory!(builder.with_container_name(bucket))
         }
         _ => return Err(OpenError::InvalidUrl),
     })
@@ -125,37 +148,43 @@ pub(crate) fn build_client(
 pub fn aws_credentials(
     variables: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<AwsCredentialProvider, OpenError> {
-    // `object_store` builds its chain of providers only as part of a client.
-    let client: Box<dyn Any> = build_client("s3", "unused", variables, SERVICE_RETRIES_MAX)?;
+    let build_client = client_factory("s3", "unused", variables, SERVICE_RETRIES_MAX)?;
+    let client: Box<dyn Any> = build_client()?;
     let client: &AmazonS3 = client.downcast_ref().expect("the scheme is s3");
     Ok(client.credentials().clone())
 }
 
 /// The provider of [`aws_credentials`], for callers without a tokio runtime.
-pub struct AwsCredentialChain(AwsCredentialProvider);
+pub struct AwsCredentialChain {
+    provider: AwsCredentialProvider,
+    /// Runs the renewals, which outlast a call.
+    runtime: DetachedRuntime,
+}
 
 impl AwsCredentialChain {
-    /// Creates the provider, without a request.
+    /// Creates the provider and its thread, without a request.
     ///
     /// # Errors
     /// Fails like [`aws_credentials`].
     pub fn new(
         variables: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Self, OpenError> {
-        aws_credentials(variables).map(Self)
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        builder.worker_threads(1).thread_name("aws-credentials");
+        Ok(Self {
+            provider: aws_credentials(variables)?,
+            runtime: DetachedRuntime::start(&mut builder)?,
+        })
     }
 
-    /// Returns the current credentials. Blocks while temporary ones are requested or renewed.
+    /// Returns the current credentials. Blocks if there are no valid ones yet.
     ///
     /// # Errors
     /// Fails if the machine has no role, or its provider does not respond within ten seconds.
     pub fn current(&self) -> std::io::Result<Arc<AwsCredential>> {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
-        let request =
-            async { tokio::time::timeout(CREDENTIALS_TIMEOUT, self.0.get_credential()).await };
-        let response = runtime.block_on(request)?;
+        let credential = self.provider.get_credential();
+        let request = async { tokio::time::timeout(CREDENTIALS_TIMEOUT, credential).await };
+        let response = self.runtime.handle.block_on(request)?;
         response.map_err(|error| std::io::Error::other(crate::describe(&error)))
     }
 }

@@ -31,13 +31,13 @@ use tailwater_shards_api::object_store::{
     DIRECTORIES_MAX, Lane, ObjectError, ObjectErrorKind, ObjectFuture, ObjectInfo, ObjectPage,
     ObjectStore, PAGE_OBJECTS_MAX, PutMode, check_name, directory_prefix,
 };
-use tokio::runtime::{Handle, Runtime};
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 
 use crate::OpenError;
 use crate::error::{ProviderStatus, classify, classify_lookup, status_and_code};
-use crate::provider::{ProviderClient, SERVICE_RETRIES_MAX, build_client};
+use crate::provider::{ProviderClient, SERVICE_RETRIES_MAX, client_factory};
+use crate::runtime::DetachedRuntime;
 
 /// The maximum number of an [`Executor`]'s threads for HTTP, and of further ones for DNS lookups.
 const THREADS_MAX: usize = 4;
@@ -69,25 +69,21 @@ struct StoreState {
 /// connection that the busy threads of the bulk lane drive.
 struct Executor {
     bucket: Arc<BucketClient>,
-    handle: Handle,
-    /// Taken when the executor is dropped.
-    runtime: Option<Runtime>,
+    runtime: DetachedRuntime,
 }
 
 impl Executor {
     fn start(bucket: BucketClient, thread_name: &str) -> Result<Self, OpenError> {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-        let runtime = tokio::runtime::Builder::new_multi_thread()
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        builder
             .worker_threads(cpus.min(THREADS_MAX))
             .max_blocking_threads(THREADS_MAX)
             .thread_name(thread_name)
-            .on_thread_start(|| drop(lower_thread_priority()))
-            .enable_all()
-            .build()?;
+            .on_thread_start(|| drop(lower_thread_priority()));
         Ok(Self {
             bucket: Arc::new(bucket),
-            handle: runtime.handle().clone(),
-            runtime: Some(runtime),
+            runtime: DetachedRuntime::start(&mut builder)?,
         })
     }
 }
@@ -118,11 +114,11 @@ impl CloudStore {
             bucket,
             prefix,
         } = parse_url(url).ok_or(OpenError::InvalidUrl)?;
-        let environment = Vec::from_iter(environment);
+        // The broker retries by itself.
+        let retries_max = 0;
+        let build_client = client_factory(scheme, bucket, environment, retries_max)?;
         let start = |thread_name: &str| {
-            // The broker retries by itself.
-            let retries_max = 0;
-            let client = build_client(scheme, bucket, environment.clone(), retries_max)?;
+            let client = build_client()?;
             let prefix = prefix.clone();
             Executor::start(BucketClient { client, prefix }, thread_name)
         };
@@ -155,7 +151,7 @@ impl CloudStore {
         };
         let in_flight = Arc::clone(&self.state.in_flight[self.lane as usize]);
         let operation = operation(Arc::clone(&executor.bucket), name.to_owned());
-        let handle = executor.handle.clone();
+        let handle = executor.runtime.handle.clone();
 
         Box::pin(async move {
             let task = handle.spawn(async move {
@@ -194,7 +190,8 @@ pub fn open_bucket(
         bucket,
         prefix,
     } = parse_url(url).ok_or(OpenError::InvalidUrl)?;
-    let store = build_client(scheme, bucket, environment, SERVICE_RETRIES_MAX)?;
+    let build_client = client_factory(scheme, bucket, environment, SERVICE_RETRIES_MAX)?;
+    let store = build_client()?;
     Ok(OpenedBucket { store, prefix })
 }
 
@@ -462,15 +459,6 @@ struct AbortOnDrop(AbortHandle);
 impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
-    }
-}
-
-impl Drop for Executor {
-    fn drop(&mut self) {
-        // Dropping the runtime would block, and would panic inside another runtime.
-        if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background();
-        }
     }
 }
 

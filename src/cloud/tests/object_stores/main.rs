@@ -10,6 +10,7 @@ mod cloud;
 mod conformance;
 mod directory;
 mod fake_s3;
+mod renewal;
 mod simulated;
 
 use std::sync::Arc;

@@ -36,6 +36,7 @@ struct ProcessOutput {
 struct CachedCredentials {
     credentials: AwsCredentials,
     reusable_until: Timestamp,
+    expiration: Option<Timestamp>,
 }
 
 /// A source of credentials that resolves a secret reference again whenever they may have changed.
@@ -69,8 +70,9 @@ impl ReferencedCredentials {
             .context("expected a JSON object with AccessKeyId and SecretAccessKey")?;
 
         let mut reusable_until = now + REUSE_TIME;
-        if let Some(text) = &output.expiration {
-            let expiration: Timestamp = text.parse().ok().context("invalid Expiration")?;
+        let expiration = output.expiration.map(|text| text.parse::<Timestamp>());
+        let expiration = expiration.transpose().ok().context("invalid Expiration")?;
+        if let Some(expiration) = expiration {
             anyhow::ensure!(expiration > now, "the credentials expired at {expiration}");
             reusable_until = reusable_until.min(expiration - EXPIRATION_MARGIN);
         }
@@ -82,21 +84,61 @@ impl ReferencedCredentials {
         Ok(CachedCredentials {
             credentials,
             reusable_until,
+            expiration,
         })
+    }
+
+    /// Returns the credentials to use at `now`. If they cannot be read again, temporary ones stay
+    /// in use until they expire.
+    fn current(&self, now: Timestamp) -> anyhow::Result<AwsCredentials> {
+        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(recent) = cached.as_ref().filter(|old| now < old.reusable_until) {
+            return Ok(recent.credentials.clone());
+        }
+
+        let error = match self.read(now) {
+            Ok(new) => return Ok(cached.insert(new).credentials.clone()),
+            Err(error) => error,
+        };
+        let is_valid = |old: &&CachedCredentials| old.expiration.is_some_and(|end| now < end);
+        let Some(valid) = cached.as_ref().filter(is_valid) else {
+            return Err(error);
+        };
+        tracing::warn!(
+            error = format!("{error:#}"),
+            "failed to renew sasl.aws.credentials; using the current ones until they expire"
+        );
+        Ok(valid.credentials.clone())
     }
 }
 
 impl AwsCredentialSource for ReferencedCredentials {
     fn credentials(&self) -> Result<AwsCredentials, Box<dyn std::error::Error + Send + Sync>> {
-        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
-        let now = Timestamp::now();
+        let current = self.current(Timestamp::now());
+        Ok(current.map_err(|error| format!("sasl.aws.credentials: {error:#}"))?)
+    }
+}
 
-        let current = match cached.take().filter(|cached| now < cached.reusable_until) {
-            Some(current) => current,
-            None => self
-                .read(now)
-                .map_err(|error| format!("sasl.aws.credentials: {error:#}"))?,
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credentials_outlast_a_failed_renewal_until_they_expire() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let source = ReferencedCredentials::new(&format!("file:{}", file.path().display()));
+        let json = r#"{"AccessKeyId": "id", "SecretAccessKey": "key",
+            "Expiration": "2030-01-01T01:00:00Z"}"#;
+        let key_at = |time: &str| {
+            let now = format!("2030-01-01T{time}Z").parse().unwrap();
+            source.current(now).map(|current| current.access_key_id)
         };
-        Ok(cached.insert(current).credentials.clone())
+
+        std::fs::write(&file, json).unwrap();
+        assert_eq!(key_at("00:00:00").unwrap(), "id");
+        std::fs::write(&file, "").unwrap();
+        assert_eq!(key_at("00:02:00").unwrap(), "id");
+        assert_eq!(key_at("00:59:59").unwrap(), "id");
+        assert!(key_at("01:00:00").is_err());
     }
 }
