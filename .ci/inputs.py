@@ -53,6 +53,8 @@ class Suite:
     is_full_edition: bool = False
 
 
+# What tests/confined and the harness's module of that name read.
+CONFINEMENT = ("packaging/seccomp.json", "packaging/tailwater.service", "tests/system/harness/confined.*")
 GATEWAYS = ("mqtt", "amqp", "redis", "grpc", "graphql")
 SUITES = {
     "clients": Suite(tested=("node",), reads=("perf/openmessaging/*",)),
@@ -63,7 +65,7 @@ SUITES = {
     "security": Suite(parts=("security", "fair-share", "server", "metadata", "node", "admin")),
     "commands": Suite(tested=("cli",), parts=(ROOT_CRATE, "node", "admin"), reads=("docs/metrics.md", "examples/*")),
     "console": Suite(tested=("console",)),
-    "supervision": Suite(tested=("service-host",), parts=(ROOT_CRATE, "admin")),
+    "supervision": Suite(tested=("service-host",), parts=(ROOT_CRATE, "admin"), reads=CONFINEMENT),
     "exactly_once": Suite(parts=("transaction", "coordinator", "partition", "broker")),
     "mirroring": Suite(parts=("link", "client", "client-shards")),
     "counts": Suite(parts=("shards", "server", "wire")),
