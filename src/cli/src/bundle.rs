@@ -19,6 +19,7 @@ use tailwater_terminal::{Progress, Usage, notice};
 
 use crate::nodes::{Node, NodeArgs, Nodes, connect_with_short_timeouts, running_brokers};
 use crate::output::ClusterArgs;
+use crate::output_file::write_text;
 
 /// Arguments of `bundle`.
 #[derive(Debug, Args)]
@@ -263,7 +264,7 @@ impl Bundle {
         }
 
         let path = self.output.display();
-        std::fs::write(&self.output, text).with_context(|| {
+        write_text(&self.output, text).with_context(|| {
             format!(
                 "cannot write {path} (choose another file with -o, or standard output with -o -)"
             )

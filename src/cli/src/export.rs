@@ -7,26 +7,25 @@
 //! An import restores the same records to the same partitions, byte for byte. Offsets are not
 //! preserved.
 
-use std::fs::{File, OpenOptions};
-use std::io::{BufRead, BufReader, BufWriter, IsTerminal, Read, Write};
-use std::path::{Path, PathBuf};
+use std::fs::File;
+use std::io::{BufRead, BufReader, IsTerminal, Read};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Context;
 use clap::Args;
 use serde_json::{Value, json};
-use signal_hook::consts::{SIGINT, SIGTERM};
-use signal_hook::iterator::Signals;
 use tailwater_client::{NewTopic, Producer, ProducerConfig, Thread, block_on};
 use tailwater_settings::client::{BlockingClient, Target};
 use tailwater_terminal::table::Column;
-use tailwater_terminal::{Progress, TerminalSafe, Usage, counted, notice, shell_word};
+use tailwater_terminal::{Progress, Usage, counted, notice, shell_word};
 
 use crate::dry_run::Execute;
 use crate::json::InputRecord;
 use crate::offset_range::RangeReader;
 use crate::offsets::{OffsetSpec, Range};
 use crate::output::ClusterArgs;
+use crate::output_file::write_output;
 use crate::{TOPIC_UNKNOWN, completions, json};
 
 #[derive(Debug, Args)]
@@ -70,88 +69,6 @@ const IMPORTED: [Column; 4] = [
     ),
     Column("configs", "configuration overrides for a new topic"),
 ];
-
-/// Spawns a thread that deletes `file` and terminates the process on the first signal.
-fn remove_on_signal(mut signals: Signals, file: PathBuf) -> std::io::Result<()> {
-    let remove = move || {
-        for signal in signals.forever() {
-            // If the file has already been renamed to its final name, it is complete and is kept.
-            let _ = std::fs::remove_file(&file);
-            let _ = signal_hook::low_level::emulate_default_handler(signal);
-        }
-    };
-    std::thread::Builder::new()
-        .name("signals".to_owned())
-        .spawn(remove)?;
-    Ok(())
-}
-
-/// Calls `fill` to write to `path` or standard output. A regular file appears atomically, once it
-/// is complete.
-///
-/// The second argument of `fill` tells whether the output is a terminal.
-pub(crate) fn write_output(
-    path: Option<&Path>,
-    fill: impl FnOnce(&mut dyn Write, bool) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    match path.filter(|path| path.as_os_str() != "-") {
-        None => {
-            let stdout = std::io::stdout();
-            write_stream(stdout.lock(), stdout.is_terminal(), fill)
-        }
-        // Only regular files can be replaced by renaming, so devices and pipes are written
-        // directly.
-        Some(path) if path.metadata().is_ok_and(|metadata| !metadata.is_file()) => {
-            let device = OpenOptions::new().write(true).open(path)?;
-            let is_terminal = device.is_terminal();
-            write_stream(device, is_terminal, fill)
-        }
-        // Replace the target of a symbolic link, and not the link, which may be `/dev/stdout`.
-        Some(path) if path.is_symlink() => {
-            let target = path.canonicalize();
-            write_atomically(&target.with_context(|| path.display().to_string())?, fill)
-        }
-        Some(path) => write_atomically(path, fill),
-    }
-}
-
-/// Calls `fill` to write to a stream, and escapes control characters if the stream is a terminal.
-fn write_stream(
-    stream: impl Write,
-    is_terminal: bool,
-    fill: impl FnOnce(&mut dyn Write, bool) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    let mut out = TerminalSafe::new(BufWriter::new(stream), is_terminal);
-    fill(&mut out, is_terminal)?;
-    Ok(out.flush()?)
-}
-
-/// Calls `fill` to write `PATH.partial`, and renames that file to `path` once it is complete.
-fn write_atomically(
-    path: &Path,
-    fill: impl FnOnce(&mut dyn Write, bool) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    let mut partial = path.as_os_str().to_owned();
-    partial.push(".partial");
-    let partial = PathBuf::from(partial);
-    let named = || path.display().to_string();
-
-    // Register signals before creating the file, so that they are queued until the cleanup thread
-    // is running.
-    let signals = Signals::new([SIGINT, SIGTERM])?;
-    let mut out = BufWriter::new(File::create(&partial).with_context(named)?);
-    remove_on_signal(signals, partial.clone())?;
-
-    let done = fill(&mut out, false).and_then(|()| {
-        out.into_inner()?.sync_all()?;
-        std::fs::rename(&partial, path).with_context(named)
-    });
-    if done.is_err() {
-        // Report the original error, not a failure to clean up.
-        let _ = std::fs::remove_file(&partial);
-    }
-    done
-}
 
 impl Export {
     pub(crate) fn run(&self) -> anyhow::Result<()> {

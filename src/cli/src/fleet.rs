@@ -8,9 +8,8 @@
 //! The commands connect to the central cluster, never to a site, so they show the status that a
 //! site last reported. The requests are implemented in `tailwater_fleet`.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
@@ -28,6 +27,7 @@ use tailwater_terminal::{TerminalSafe, Usage, notice, one_line};
 
 use crate::dry_run::{Execute, report_change};
 use crate::output::ClusterArgs;
+use crate::output_file::create_private;
 
 /// The `fleet` subcommands.
 #[derive(Debug, Subcommand)]
@@ -342,11 +342,7 @@ impl Enroll {
             .credentials
             .clone()
             .unwrap_or_else(|| format!("{name}.properties").into());
-        let file = File::options()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&path);
+        let file = create_private(&path);
         file.and_then(|mut file| file.write_all(properties.as_bytes()))
             .with_context(|| {
                 format!(

@@ -6,7 +6,7 @@
 
 use std::fs;
 use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
@@ -15,6 +15,8 @@ use tailwater_settings::client::profiles::{Cluster, ProfileStore, imported_secre
 use tailwater_settings::client::{ResolvedTarget, credentials};
 use tailwater_terminal::{Usage, notice};
 use uuid::Uuid;
+
+use crate::output_file::create_private;
 
 /// The contents of a properties file, in the form that a profile stores.
 #[derive(Default)]
@@ -77,8 +79,7 @@ impl Import {
                 .create(&dir);
             created.with_context(|| format!("cannot create {}", dir.display()))?;
 
-            let mut options = fs::OpenOptions::new();
-            let file = options.write(true).create_new(true).mode(0o600).open(path);
+            let file = create_private(path);
             let written = file.and_then(|mut file| file.write_all(secret.0.as_bytes()));
             written.with_context(|| format!("cannot write {}", path.display()))?;
         }

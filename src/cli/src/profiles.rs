@@ -6,6 +6,7 @@
 
 use std::path::PathBuf;
 
+use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use tailwater_settings::client::profiles::{self, Cluster, ProfileStore};
@@ -14,6 +15,7 @@ use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{Usage, notice};
 
 use crate::output::Output;
+use crate::output_file::write_text;
 use crate::profile_import::{Import, remove_secrets};
 
 /// The `profile` subcommands.
@@ -154,7 +156,7 @@ impl Profile {
 
         output.change(name, || {
             import.write_secrets()?;
-            profiles::write(&store)?;
+            save(&store)?;
             if let Some(removed) = &removed {
                 remove_secrets(removed, &store)?;
             }
@@ -162,6 +164,15 @@ impl Profile {
             Ok(true)
         })
     }
+}
+
+/// Replaces the profiles file atomically.
+fn save(store: &ProfileStore) -> anyhow::Result<()> {
+    let path = profiles::path()?;
+    if let Some(dir) = path.parent() {
+        std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    }
+    write_text(&path, &format!("{:#}\n", store.to_json()))
 }
 
 fn rows(store: &ProfileStore) -> Vec<Row> {

@@ -2,7 +2,6 @@
 //! user's password.
 
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
@@ -16,6 +15,7 @@ use tailwater_terminal::notice;
 use tailwater_terminal::table::Column;
 
 use crate::output::ClusterArgs;
+use crate::output_file::create_private;
 
 /// The `tokens` subcommands.
 #[derive(Debug, Subcommand)]
@@ -96,11 +96,7 @@ impl Create {
     /// token is issued that cannot be saved.
     fn issue(&self, target: &Target) -> anyhow::Result<bool> {
         let path = &self.to;
-        let file = std::fs::OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(path);
+        let file = create_private(path);
         let mut file = file.with_context(|| format!("cannot create {}", path.display()))?;
 
         let created = target.connect().and_then(|mut client| {

@@ -360,15 +360,6 @@ def test_export_import(cli, pytestconfig):
         cut.write_bytes(b"".join(first.read_bytes().splitlines(keepends=True)[:500]))
         cli.run("topics", "import", cut, "--topic", "cut", "-y", status=1, says="(?s)importing 499 records.*truncated")
         cli.run("topics", "export", "from", "-o", "/dev/full", status=1, says="No space")
-        # A FIFO in place of the partial file blocks the export midway.
-        partial = Path(work) / "half.partial"
-        os.mkfifo(partial)
-        process = cli.start("topics", "export", "from", "-o", Path(work) / "half")
-        with partial.open("rb") as pipe:
-            pipe.read(1)
-            process.send_signal(signal.SIGINT)
-            assert process.wait(60) == -signal.SIGINT, "shells show this as 130"
-        assert not partial.exists()
         cut.write_bytes(cli.run("consume", "from", "-p", 0, "-n", 10, "--format", "jsonl"))
         cli.run("topics", "import", cut, "--topic", "some", "-y")
         assert len(cli.run("consume", "some", "-f", "%o ").split()) == 10

@@ -21,7 +21,7 @@ use tailwater_terminal::table;
 use tailwater_terminal::{Progress, Usage, counted, notice, one_line};
 
 use super::{AnalyticsArgs, parse_duration_ms};
-use crate::export::write_output;
+use crate::output_file::write_output;
 
 /// The most rows and bytes that are aligned in one table. A longer result is printed as several
 /// tables.

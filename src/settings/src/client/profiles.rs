@@ -1,4 +1,4 @@
-//! Reads and writes the user's connection profiles.
+//! Reads the user's connection profiles.
 //!
 //! A *profile* saves a cluster's bootstrap servers and client properties under a name. The client
 //! commands use the profile that `--profile` names, or else the *active* one. Profiles are stored
@@ -38,6 +38,19 @@ pub struct ProfileStore {
     pub profiles: BTreeMap<String, Cluster>,
 }
 
+impl ProfileStore {
+    /// Returns the contents of the profiles file.
+    #[must_use]
+    pub fn to_json(&self) -> Value {
+        let profiles = self.profiles.iter().map(|(name, cluster)| {
+            let profile = json!({"bootstrap": cluster.bootstrap, "settings": cluster.settings});
+            (name.clone(), profile)
+        });
+        let profiles: serde_json::Map<String, Value> = profiles.collect();
+        json!({"used": self.used, "profiles": profiles})
+    }
+}
+
 /// Returns the named profile, or else the active one, or else the defaults.
 pub(super) fn chosen(name: Option<&str>) -> anyhow::Result<Cluster> {
     let mut store = read()?;
@@ -61,7 +74,11 @@ pub fn imported_secrets_dir() -> anyhow::Result<PathBuf> {
     Ok(std::path::absolute(path()?)?.with_file_name("imported-secrets"))
 }
 
-fn path() -> anyhow::Result<PathBuf> {
+/// Returns the path of the profiles file.
+///
+/// # Errors
+/// There is no home directory.
+pub fn path() -> anyhow::Result<PathBuf> {
     let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let home = || set("HOME").map(|home| PathBuf::from(home).join(".config"));
     let dir = set("XDG_CONFIG_HOME").map(PathBuf::from).or_else(home);
@@ -101,26 +118,4 @@ pub fn read() -> anyhow::Result<ProfileStore> {
         used: store["used"].as_str().map(str::to_owned),
         profiles: profiles.collect(),
     })
-}
-
-/// Replaces the profiles file atomically.
-///
-/// # Errors
-/// There is no home directory, or the file cannot be written.
-pub fn write(store: &ProfileStore) -> anyhow::Result<()> {
-    let profiles = store.profiles.iter().map(|(name, cluster)| {
-        let profile = json!({"bootstrap": cluster.bootstrap, "settings": cluster.settings});
-        (name.clone(), profile)
-    });
-    let profiles: serde_json::Map<String, Value> = profiles.collect();
-    let text = serde_json::to_string_pretty(&json!({"used": store.used, "profiles": profiles}))?;
-
-    let path = path()?;
-    let temporary = path.with_extension("new");
-    let written = path
-        .parent()
-        .map_or(Ok(()), std::fs::create_dir_all)
-        .and_then(|()| std::fs::write(&temporary, text + "\n"))
-        .and_then(|()| std::fs::rename(&temporary, &path));
-    written.context(path.display().to_string())
 }
