@@ -121,6 +121,7 @@ fn register(id: i32, generation: u64) -> Step {
         identity,
         may_have_lost_records: false,
         cached_topics: Default::default(),
+        static_min_isr: None,
     })
 }
 
@@ -358,6 +359,9 @@ fn quorum() -> Vec<Step> {
         request(RemoveVoterRequest { node_id, directory }),
         request(FinishRemoteDeletionsRequest {
             topic_ids: vec![Uuid::from_u128(1)],
+        }),
+        request(ShortenGracePeriodsRequest {
+            remaining_ms: vec![(Uuid::from_u128(1), 0)],
         }),
     ]
 }

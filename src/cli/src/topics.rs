@@ -1,8 +1,8 @@
 //! `topics`: lists, creates, alters, deletes, trims and watches topics.
 //!
 //! [`Topics::run`] dispatches to one type per subcommand. The subcommands that destroy records,
-//! `delete` and `trim`, first print what they would remove, and apply the change only with
-//! `--execute`. `describe`, `export` and `import` have their own modules.
+//! such as `trim`, first print what they would remove, and apply the change only with `--execute`.
+//! `describe`, `delete`, `deleted`, `purge`, `export` and `import` have their own modules.
 //!
 //! `list` also shows *mirrors*, which are read-only copies of another cluster's topics, each with
 //! the name of the *link* that copies it.
@@ -21,6 +21,7 @@ use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{Usage, counted, notice};
 
+use crate::deleted_topics::{Delete, ListDeleted, Purge};
 use crate::dry_run::{Execute, report_change};
 use crate::offset_range::{RangeReader, ResolvedOffset};
 use crate::offsets::{OffsetSpec, Range};
@@ -44,6 +45,10 @@ pub(crate) enum Topics {
     Alter(Alter),
     /// Delete topics and all their records
     Delete(Delete),
+    /// List the deleted topics that can still be restored from the bucket
+    Deleted(ListDeleted),
+    /// Remove a deleted topic from the bucket before its grace period ends
+    Purge(Purge),
     /// Add partitions to a topic
     AddPartitions(AddPartitions),
     /// Delete the records before an offset or a time
@@ -126,16 +131,7 @@ pub(crate) struct Alter {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    cluster_args: ClusterArgs,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Delete {
-    /// Topics to delete
-    #[arg(required = true, add = completions::topics())]
-    topics: Vec<String>,
-    #[command(flatten)]
-    execute: Execute,
+    confirmation: configs::Confirmation,
     #[command(flatten)]
     cluster_args: ClusterArgs,
 }
@@ -219,12 +215,6 @@ const TRIMMED: [Column; 4] = [
     Column("new_log_start_offset", "log start offset after trimming"),
 ];
 
-const DELETED: [Column; 3] = [
-    Column("topic", "topic name"),
-    Column("partitions", "partition count"),
-    Column("records", "approximate record count, computed from offsets"),
-];
-
 const RATES: [Column; 3] = [
     Column("topic", "topic name"),
     Column("records", "records produced in the last second"),
@@ -255,6 +245,8 @@ impl Topics {
             Topics::Create(create) => create.run(),
             Topics::Alter(alter) => alter.run(),
             Topics::Delete(delete) => delete.run(),
+            Topics::Deleted(list) => list.run(),
+            Topics::Purge(purge) => purge.run(),
             Topics::AddPartitions(add) => add.run(),
             Topics::Trim(trim) => trim.run(),
             Topics::Watch(watch) => watch.run(),
@@ -409,40 +401,11 @@ impl Alter {
                 Some(count) => grow(&mut client, &self.topic, count, self.dry_run),
                 None => {
                     let topic = ConfigResource::Topic(self.topic.clone());
-                    configs::alter(&mut client, &topic, &changes, self.dry_run)
+                    self.confirmation
+                        .alter(&mut client, &topic, &changes, self.dry_run)
                 }
             }
         })
-    }
-}
-
-impl Delete {
-    fn run(&self) -> anyhow::Result<()> {
-        let rows = |client: &mut BlockingClient| {
-            let row = |name: &String| {
-                let topic = block_on(client.topic(name))?;
-                let bounds = block_on(client.bounds(&topic))?;
-                let records = bounds.values().map(|offsets| offsets.end - offsets.start);
-                Ok(vec![
-                    json!(name),
-                    json!(topic.partitions.len()),
-                    json!(records.sum::<i64>()),
-                ])
-            };
-            self.topics.iter().map(row).collect()
-        };
-
-        let Some(mut client) = self.cluster_args.query(&DELETED, rows)? else {
-            return Ok(());
-        };
-        if self.execute.is_confirmed() {
-            change_each("delete", &self.topics, |name| {
-                block_on(client.delete_topic(name))?;
-                notice!("deleted topic {name}");
-                Ok(())
-            })?;
-        }
-        Ok(())
     }
 }
 

@@ -26,7 +26,7 @@ use crate::journal_mark::JournalMarks;
 use crate::link::{FROZEN_CONFIG, LinkConfig};
 use crate::placement::SlotUsage;
 use crate::{ClusterImage, MetadataRecord, PartitionState, Placement, PlacementCause};
-use crate::{METADATA_FORMAT_FEATURE, MetadataError};
+use crate::{METADATA_FORMAT_FEATURE, MetadataError, RestorableTopic};
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync, VectorSync};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -169,8 +169,11 @@ pub struct MetadataImage {
     access_history: AccessHistory,
     cluster: Option<Arc<ClusterImage>>,
     next_producer_id: i64,
-    /// The deleted topics whose objects may still be in the bucket.
+    /// The deleted topics whose objects may still be in the bucket, and are to be removed.
     remote_deletions: RedBlackTreeSetSync<Uuid>,
+    /// The topics in their grace period, none of which is in `remote_deletions`. It includes a live
+    /// topic if a crash has separated the records of its deletion.
+    pub(crate) kept_topics: RedBlackTreeMapSync<Uuid, Arc<RestorableTopic>>,
     pub(crate) journal_marks: JournalMarks,
     /// The configurations of groups and client metrics subscriptions, and of links.
     resources: RedBlackTreeMapSync<ConfigResource, Overrides>,
@@ -200,6 +203,7 @@ impl MetadataImage {
             cluster: None,
             next_producer_id: 0,
             remote_deletions: RedBlackTreeSetSync::new_sync(),
+            kept_topics: RedBlackTreeMapSync::new_sync(),
             journal_marks: JournalMarks::default(),
             resources: RedBlackTreeMapSync::new_sync(),
             ledger: Ledger::default(),
@@ -322,8 +326,34 @@ impl MetadataImage {
         self.next_producer_id = self.next_producer_id.max(id);
     }
 
-    /// Returns the IDs of the deleted topics that may still have objects in remote storage, in
-    /// ascending order.
+    /// Returns the deleted topics that are in their grace period, in the order of their IDs.
+    pub fn restorable_topics(&self) -> impl Iterator<Item = &Arc<RestorableTopic>> {
+        self.restorable_topics_from(Uuid::nil())
+    }
+
+    /// Returns the [restorable topics](Self::restorable_topics) whose IDs are at least `first`.
+    pub fn restorable_topics_from(
+        &self,
+        first: Uuid,
+    ) -> impl Iterator<Item = &Arc<RestorableTopic>> {
+        let kept = self.kept_topics.range(first..).map(|(_, topic)| topic);
+        kept.filter(|topic| self.topic_by_id(topic.id).is_none())
+    }
+
+    /// Looks up a deleted topic that is in its grace period.
+    pub fn restorable_topic(&self, id: Uuid) -> Option<&Arc<RestorableTopic>> {
+        let kept = self.kept_topics.get(&id);
+        kept.filter(|_| self.topic_by_id(id).is_none())
+    }
+
+    /// Returns whether the bucket must keep a topic's objects, because the topic exists or is
+    /// restorable.
+    pub fn keeps_objects_of(&self, id: Uuid) -> bool {
+        self.topic_by_id(id).is_some() || self.kept_topics.contains_key(&id)
+    }
+
+    /// Returns the IDs of the deleted topics whose objects are to be removed from remote storage,
+    /// in ascending order.
     pub fn remote_deletions(&self) -> impl ExactSizeIterator<Item = Uuid> {
         self.remote_deletions.iter().copied()
     }
@@ -423,6 +453,21 @@ impl MetadataImage {
         } else {
             self.resize(&Item::RemoteDeletion(id), Usage::NONE);
             self.remote_deletions.remove_mut(&id);
+        }
+        self.kept_topics.remove_mut(&id);
+    }
+
+    /// Begins a topic's grace period.
+    pub(crate) fn keep_deleted_topic(&mut self, topic: Arc<RestorableTopic>) {
+        self.resize(&Item::RemoteDeletion(topic.id), topic.usage());
+        self.remote_deletions.remove_mut(&topic.id);
+        self.kept_topics.insert_mut(topic.id, topic);
+    }
+
+    /// Sets the time that remains of a topic's grace period, if it is in one.
+    pub(crate) fn set_grace_period(&mut self, id: Uuid, remaining_ms: u64) {
+        if let Some(topic) = self.kept_topics.get_mut(&id) {
+            Arc::make_mut(topic).remaining_ms = remaining_ms;
         }
     }
 
@@ -577,7 +622,7 @@ impl MetadataImage {
         self.raise_access_version();
         let topics: Vec<Topic> = self.topics().map(|topic| Topic::clone(topic)).collect();
         for mut topic in topics {
-            topic.config = TopicConfig::resolve(&self.settings, &topic.overrides);
+            topic.config = TopicConfig::of_topic(&topic.name, &self.settings, &topic.overrides);
             self.insert(topic);
         }
     }

@@ -132,7 +132,8 @@ impl Budget {
                 "Remove unused ones. An administrator can list them with `tailwater users usage`."
             }
             Self::RemoteDeletions => {
-                "Check that the bucket is reachable and that no broker is fenced, and retry."
+                "Purge some that `tailwater topics deleted` lists, check that the bucket is \
+                 reachable and that no broker is fenced, and retry later."
             }
             Self::Tokens | Self::RequestedTokens => {
                 "Expire unused ones. `tailwater tokens list` shows their owners."
@@ -557,7 +558,10 @@ impl MetadataImage {
                 let quotas = self.security().quotas.of(entity);
                 quotas.map(|quotas| limits::quota_usage(entity, quotas))
             }
-            Item::RemoteDeletion(id) => self.has_remote_deletion(*id).then_some(Usage::entry(0)),
+            Item::RemoteDeletion(id) => match self.kept_topics.get(id) {
+                Some(topic) => Some(topic.usage()),
+                None => self.has_remote_deletion(*id).then_some(Usage::entry(0)),
+            },
         };
         size.unwrap_or_default()
     }
@@ -587,7 +591,10 @@ impl MetadataImage {
         let resources = resources.filter_map(|(resource, _)| Item::of_resource(resource));
         let quotas = self.security().quotas.iter();
         let quotas = quotas.map(|(entity, _)| Item::Quotas(entity.clone()));
-        let deletions = self.remote_deletions().map(Item::RemoteDeletion);
+        let deletions = self
+            .remote_deletions()
+            .chain(self.kept_topics.keys().copied());
+        let deletions = deletions.map(Item::RemoteDeletion);
 
         let mut expected = Ledger::default();
         for item in topics.chain(resources).chain(quotas).chain(deletions) {

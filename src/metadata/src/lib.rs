@@ -74,6 +74,7 @@ pub mod planner;
 mod record;
 pub mod replica_report;
 pub mod request;
+mod restorable_topic;
 pub mod security;
 mod state;
 mod topic_admin;
@@ -108,6 +109,7 @@ pub use placement::{
 };
 pub use record::MetadataRecord;
 pub use request::{ControllerCall, ControllerRequest, ControllerResponse};
+pub use restorable_topic::{DELETION_GRACE_CONFIG, RestorableTopic};
 pub use state::MetadataState;
 pub use topic_admin::{CreatePartitions, CreateTopic, CreatedTopic, DeletedTopic};
 pub use topic_name::check_topic_name;

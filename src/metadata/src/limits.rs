@@ -50,7 +50,7 @@ pub(crate) const PARTITIONS: Limit = Limit::new("partitions", 200_000, UNLIMITED
 pub(crate) const REMOTE_DELETIONS: Limit = Limit::new(
     "deleted topics that wait to be removed from remote storage",
     REMOTE_DELETIONS_MAX,
-    UNLIMITED,
+    32 << 20,
 );
 
 /// The maximum of a count or a size that the other of the two already bounds.

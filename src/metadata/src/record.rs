@@ -10,7 +10,7 @@ use crate::config::{BrokerScope, ConfigResource, Overrides};
 use crate::journal_mark::{JournalMark, decode_marks, encode_marks};
 use crate::partition_state::STATE_BYTES_MIN;
 use crate::{BrokerRegistration, Item, MetadataError, PartitionState};
-use crate::{Placement, PlacementCause, placement};
+use crate::{Placement, PlacementCause, RestorableTopic, placement};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,6 +46,8 @@ mod tag {
     pub(super) const SET_OWNER: u8 = 19;
     pub(super) const SET_PLACEMENT: u8 = 20;
     pub(super) const SET_BROKER: u8 = 21;
+    pub(super) const KEEP_DELETED_TOPIC: u8 = 22;
+    pub(super) const SET_GRACE_PERIODS: u8 = 23;
 }
 
 /// One entry of the metadata log.
@@ -146,13 +148,18 @@ pub enum MetadataRecord {
         level: i16,
     },
     /// Begins or finishes the removal of a topic's objects from remote storage. The record that
-    /// begins it precedes the topic's `DeleteTopic`.
+    /// begins it precedes the topic's `DeleteTopic`, or ends the topic's grace period.
     SetRemoteDeletion {
         /// The topic's ID.
         id: Uuid,
         /// Whether the bucket may still have objects of the topic.
         is_pending: bool,
     },
+    /// Begins the grace period of a topic, instead of the removal of its objects. It precedes the
+    /// topic's `DeleteTopic`.
+    KeepDeletedTopic(Arc<RestorableTopic>),
+    /// Sets the milliseconds that remain of some grace periods, by topic ID.
+    SetGracePeriods(Vec<(Uuid, u64)>),
     /// Replaces the journal marks of some partitions of a diskless topic. A mark says how far the
     /// partition's records in object storage must reach.
     SetJournalMarks {
@@ -310,6 +317,18 @@ impl MetadataRecord {
                 });
                 out.uuid(*id);
             }
+            Self::KeepDeletedTopic(topic) => {
+                out.u8(tag::KEEP_DELETED_TOPIC);
+                topic.encode(&mut out);
+            }
+            Self::SetGracePeriods(periods) => {
+                out.u8(tag::SET_GRACE_PERIODS);
+                out.count(periods.len());
+                for (id, remaining_ms) in periods {
+                    out.uuid(*id);
+                    out.u64(*remaining_ms);
+                }
+            }
         }
         out.into_vec().into()
     }
@@ -318,6 +337,7 @@ impl MetadataRecord {
     ///
     /// # Errors
     /// `StoredMetadata` if the bytes are malformed or were written by a newer version.
+    #[expect(clippy::too_many_lines, reason = "one exhaustive match")]
     pub fn decode(bytes: &[u8]) -> Result<Self, MetadataError> {
         let mut from = Reader::new(bytes);
         let version = from.u8()?;
@@ -407,6 +427,14 @@ impl MetadataRecord {
                     is_pending: kind == tag::BEGIN_REMOTE_DELETION,
                 }
             }
+            tag::KEEP_DELETED_TOPIC => {
+                Self::KeepDeletedTopic(Arc::new(RestorableTopic::decode(&mut from)?))
+            }
+            tag::SET_GRACE_PERIODS => Self::SetGracePeriods(
+                (0..from.count(16 + 8)?)
+                    .map(|_| Ok((from.uuid()?, from.u64()?)))
+                    .collect::<Result<_, MetadataError>>()?,
+            ),
             other => {
                 return Err(MetadataError::StoredMetadata(format!(
                     "unknown metadata record type {other}"
@@ -474,6 +502,17 @@ mod tests {
                 id,
                 is_pending: false,
             },
+            MetadataRecord::KeepDeletedTopic(Arc::new(RestorableTopic {
+                id,
+                name: "t".into(),
+                partitions: 3,
+                configs: map.clone(),
+                leader_epoch_max: 4,
+                deleted_ms: 5,
+                grace_ms: 7,
+                remaining_ms: 6,
+            })),
+            MetadataRecord::SetGracePeriods(vec![(id, 5)]),
             MetadataRecord::SetPartitions { id, partitions: 4 },
             MetadataRecord::SetTopicOverrides {
                 id,

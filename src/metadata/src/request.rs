@@ -132,6 +132,7 @@ controller_calls! {
     SetJournalMarks(SetJournalMarksRequest) -> Vec<bool>;
     PlaceTopic(PlaceTopicRequest) -> Result<(), MetadataError>;
     ReportShardLoad(ReportShardLoadRequest) -> Result<Vec<PlacementReason>, MetadataError>;
+    ShortenGracePeriods(ShortenGracePeriodsRequest) -> ();
 }
 
 impl ControllerResponse {
@@ -187,6 +188,7 @@ impl ControllerRequest {
             }
             Self::DeleteTopics(request) => request.topics.len() > limit,
             Self::FinishRemoteDeletions(request) => request.topic_ids.len() > limit,
+            Self::ShortenGracePeriods(request) => request.remaining_ms.len() > limit,
             Self::CreatePartitions(request) => request.topics.len() > limit,
             Self::AlterConfigs(request) => {
                 let changes = request.changes.iter();
@@ -280,6 +282,15 @@ pub struct DeleteTopicsRequest {
 pub struct FinishRemoteDeletionsRequest {
     /// The topics. Those without a [pending deletion](MetadataImage::remote_deletions) are ignored.
     pub topic_ids: Vec<Uuid>,
+}
+
+/// A request to lower the time for which deleted topics stay restorable, because time has passed or
+/// a user purges them. It can be repeated.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ShortenGracePeriodsRequest {
+    /// The time that remains for each topic, where 0 begins the removal of its objects. Topics that
+    /// are not [restorable](MetadataImage::restorable_topics), or have less time, are ignored.
+    pub remaining_ms: Vec<(Uuid, u64)>,
 }
 
 /// A leader's request to record how far its diskless partitions reach in object storage. The

@@ -3,15 +3,17 @@
 
 use std::sync::Arc;
 
+use tailwater_metadata::cluster_request::UpdateFeaturesRequest;
 use tailwater_metadata::config::{
     Alteration, BrokerSettings, ConfigChange, ConfigOperation, ConfigResource, ResourceKind,
 };
 use tailwater_metadata::request::{
     AlterConfigsRequest, CreateTopicsRequest, DeleteTopicsRequest, FinishRemoteDeletionsRequest,
+    ShortenGracePeriodsRequest,
 };
 use tailwater_metadata::{
-    Controller, ControllerCall, CreateTopic, MetadataError, MetadataRecord, MetadataState, Nodes,
-    OFFSETS_TOPIC, REMOTE_DELETIONS_MAX, Requester, TopicKey,
+    Controller, ControllerCall, CreateTopic, METADATA_FORMAT_FEATURE, MetadataError,
+    MetadataRecord, MetadataState, Nodes, OFFSETS_TOPIC, REMOTE_DELETIONS_MAX, Requester, TopicKey,
 };
 use uuid::Uuid;
 
@@ -126,6 +128,26 @@ impl Fixture {
     /// Returns the remote deletions in a snapshot.
     fn pending(&self) -> Vec<Uuid> {
         self.restarted("").image().remote_deletions().collect()
+    }
+
+    /// Returns what remains of the topic's grace period after a restart.
+    fn remaining_ms(&self) -> Option<u64> {
+        let state = self.restarted("");
+        state.image().check_invariants();
+        Some(state.image().restorable_topic(ID)?.remaining_ms)
+    }
+
+    fn shorten(&mut self, remaining_ms: u64) {
+        self.call(ShortenGracePeriodsRequest {
+            remaining_ms: vec![(ID, remaining_ms)],
+        });
+    }
+
+    fn set_level(&mut self, level: i16) -> Outcome {
+        self.call(UpdateFeaturesRequest {
+            updates: [(METADATA_FORMAT_FEATURE.to_owned(), (level, true))].into(),
+            validate_only: false,
+        })
     }
 }
 
@@ -319,4 +341,66 @@ fn remote_deletions_are_bounded() {
         topic_ids: vec![Uuid::nil()],
     });
     fixture.delete().unwrap();
+}
+
+#[test]
+fn grace_period_only_shortens_and_ends_in_a_remote_deletion() {
+    for configs in [TIERED, "storage.mode=diskless", "cleanup.policy=compact"] {
+        let mut fixture = Fixture::with_topic(BUCKET, configs).unwrap();
+        fixture.shorten(0);
+        fixture.delete().unwrap();
+        fixture.call(FinishRemoteDeletionsRequest {
+            topic_ids: vec![ID],
+        });
+        assert_eq!(fixture.remaining_ms(), Some(86_400_000));
+
+        fixture.shorten(5);
+        fixture.shorten(6);
+        assert_eq!(fixture.converted().remaining_ms(), Some(5));
+        assert!(fixture.pending().is_empty());
+
+        fixture.shorten(0);
+        assert_eq!(fixture.remaining_ms(), None);
+        assert_eq!(fixture.pending(), [ID]);
+    }
+}
+
+#[test]
+fn grace_period_of_an_interrupted_deletion_never_ends() {
+    let mut fixture = Fixture::with_topic(BUCKET, TIERED).unwrap();
+    let mut state = fixture.0.state().clone();
+    let request = DeleteTopicsRequest {
+        topics: vec![TopicKey::Id(ID)],
+        requester: Requester::Administrator,
+    };
+    let records = fixture.0.handle(request.into()).records;
+    state.apply(&records[0]).unwrap();
+
+    let mut fixture = Fixture::new(state);
+    fixture.shorten(0);
+    assert_eq!(fixture.remaining_ms(), None);
+    assert!(fixture.pending().is_empty());
+    fixture.delete().unwrap();
+    assert_eq!(fixture.remaining_ms(), Some(86_400_000));
+}
+
+#[test]
+fn grace_period_needs_the_second_feature_level() {
+    let with_topic = || Fixture::with_topic(BUCKET, TIERED).unwrap();
+    let mut fixture = with_topic().converted();
+    fixture.set_level(1).unwrap();
+    fixture.delete().unwrap();
+    assert_eq!(fixture.pending(), [ID]);
+
+    let mut fixture = with_topic().converted();
+    fixture.delete().unwrap();
+    assert_rejected(fixture.set_level(1), "Purge");
+    fixture.shorten(0);
+    fixture.set_level(1).unwrap();
+}
+
+#[test]
+fn protected_topic_is_not_deleted() {
+    let mut fixture = Fixture::with_topic("", "deletion.protection=true").unwrap();
+    assert_rejected(fixture.delete(), "deletion.protection=false");
 }

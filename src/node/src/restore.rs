@@ -19,7 +19,8 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use clap::Args;
 use serde_json::{Value, json};
 use tailwater_broker::restore::{
-    RestoreConfig, RestoreReport, RestoreSource, RestoredPartition, TopicBackup, restore,
+    RestoreConfig, RestoreError, RestoreReport, RestoreSource, RestoredPartition, TopicBackup,
+    restore,
 };
 use tailwater_metadata::{OFFSETS_TOPIC, TRANSACTIONS_TOPIC};
 use tailwater_settings::client::Target;
@@ -56,7 +57,7 @@ const UNVERIFIED_END: &str = "the end of diskless topics is unverified: the buck
 /// The arguments of `restore`.
 #[derive(Debug, Args)]
 pub struct Restore {
-    /// The lost cluster's --remote-storage URL. Without --topic, the restore takes over the bucket,
+    /// The cluster's --remote-storage URL. Without --topic, the restore takes over the bucket,
     /// so the old cluster can no longer upload to it
     url: String,
     /// Data directory to create. It must be empty or hold an interrupted restore
@@ -65,10 +66,13 @@ pub struct Restore {
     /// Make the directory the first node of a cluster, whose other voters start empty
     #[arg(long)]
     cluster: bool,
-    /// Restore only this topic, to --data-dir or to the running cluster at -b. This only reads the
-    /// bucket
+    /// Restore only this live or deleted topic, to --data-dir or to the running cluster at -b. This
+    /// only reads the bucket
     #[arg(long, value_name = "NAME", conflicts_with = "cluster")]
     topic: Option<String>,
+    /// ID of the topic, if several live or deleted topics have its name
+    #[arg(long, value_name = "ID", requires = "topic", allow_hyphen_values = true, value_parser = parse_topic_id)]
+    topic_id: Option<Uuid>,
     /// Name of the topic in the running cluster [default: its former name]
     #[arg(
         long = "as",
@@ -99,6 +103,14 @@ pub struct Restore {
     format: ReportFormat,
     #[command(flatten)]
     target: Target,
+}
+
+/// The outcome of a restore into a running cluster.
+struct CopiedTopic {
+    /// The rows of [`restore_topic::COLUMNS`].
+    rows: Vec<Row>,
+    is_diskless: bool,
+    deleted_ms: Option<i64>,
 }
 
 impl Restore {
@@ -134,6 +146,7 @@ impl Restore {
             },
             remote,
             topic: self.topic.clone(),
+            topic_id: self.topic_id,
             is_cluster: self.cluster,
             accepts_journal_loss: self.accept_journal_loss,
             node_id: self.node_id,
@@ -143,7 +156,7 @@ impl Restore {
 
         // Run the restore on a shard, which is a thread with the broker's async executor.
         let progress = Progress::waiting("reading the bucket");
-        let report = run_on_shard(async move || restore(config).await)??;
+        let report = run_on_shard(async move || restore(config).await)?.map_err(explain)?;
         drop(progress);
 
         let text = if self.format.is_json() {
@@ -162,21 +175,31 @@ impl Restore {
         let name = self.new_name.clone().unwrap_or_else(|| topic.clone());
         let target = self.target.clone();
         let cluster_id = self.cluster_id;
+        let topic_id = self.topic_id;
         let is_dry_run = self.dry_run;
 
         let progress = Progress::waiting("copying the records");
-        let copy = async move || -> anyhow::Result<(Vec<Row>, bool)> {
-            let backup = TopicBackup::open(remote, cluster_id, &topic).await?;
+        let copy = async move || -> anyhow::Result<CopiedTopic> {
+            let opened = TopicBackup::open(remote, cluster_id, &topic, topic_id).await;
+            let backup = opened.map_err(explain)?;
             let rows = restore_topic::copy_topic(&backup, target.connect()?, &name, is_dry_run);
-            Ok((rows.await?, backup.is_diskless))
+            Ok(CopiedTopic {
+                rows: rows.await?,
+                is_diskless: backup.is_diskless,
+                deleted_ms: backup.deleted_ms,
+            })
         };
-        let (rows, is_diskless) = run_on_shard(copy)??;
+        let CopiedTopic {
+            rows,
+            is_diskless,
+            deleted_ms,
+        } = run_on_shard(copy)??;
         drop(progress);
 
         let columns = &restore_topic::COLUMNS;
         let text = if self.format.is_json() {
             let partitions = json_rows(columns, &rows);
-            let report = json!({"dry_run": is_dry_run, "unverified_end": is_diskless, "partitions": partitions});
+            let report = json!({"dry_run": is_dry_run, "unverified_end": is_diskless, "deleted_ms": deleted_ms, "partitions": partitions});
             format!("{report:#}\n")
         } else {
             table(columns, &rows, None)
@@ -185,7 +208,10 @@ impl Restore {
 
         if is_diskless {
             notice!("{UNVERIFIED_END}");
+        } else {
+            notice!("the bucket has only what was uploaded, so the newest records may be missing");
         }
+        print_deletion(deleted_ms);
         if is_dry_run {
             notice!("dry run: nothing was changed")
         } else {
@@ -253,6 +279,8 @@ impl Restore {
             BASE64_URL_SAFE_NO_PAD.encode(report.cluster_id),
             format_time(report.backup_time_ms)
         );
+
+        print_deletion(report.topic_deleted_ms);
 
         // Explain the partitions that were restored without records.
         let sources = listed_partitions(report).map(|restored| restored.source);
@@ -352,6 +380,40 @@ impl Restore {
                  --cluster"
             );
         }
+    }
+}
+
+/// Parses a topic ID, which is written like a cluster ID.
+fn parse_topic_id(text: &str) -> Result<Uuid, Usage> {
+    remote_storage::parse_cluster_id(text).map_err(|_| {
+        Usage("expected a topic ID, as `tailwater topics deleted` shows it".to_owned())
+    })
+}
+
+/// Adds the IDs to choose from to the error for an ambiguous topic name.
+fn explain(error: RestoreError) -> anyhow::Error {
+    let RestoreError::AmbiguousTopic { candidates, .. } = &error else {
+        return error.into();
+    };
+
+    let choices = candidates.iter().map(|candidate| {
+        let id = BASE64_URL_SAFE_NO_PAD.encode(candidate.id);
+        match candidate.deleted_ms {
+            Some(deleted_ms) => format!("{id} (deleted at {})", format_time(deleted_ms)),
+            None => format!("{id} (not deleted)"),
+        }
+    });
+    anyhow::anyhow!("{error}: {}", Vec::from_iter(choices).join(", "))
+}
+
+/// Says so if the restored topic is a deleted one.
+fn print_deletion(deleted_ms: Option<i64>) {
+    if let Some(deleted_ms) = deleted_ms {
+        notice!(
+            "this is the topic that was deleted at {}; it stays in the bucket until its grace \
+             period ends",
+            format_time(deleted_ms)
+        );
     }
 }
 

@@ -14,7 +14,9 @@ use tailwater_client::{
     Codec, Compression, ConfigChange, Delivered, ErrorCode, Header, NewTopic, Producer,
     ProducerConfig, Record, Thread, block_on,
 };
-use tailwater_metadata::config::{LEADER_RACK_CONFIG, Overrides, PARTITION_LIMIT_CONFIG};
+use tailwater_metadata::config::{
+    LEADER_RACK_CONFIG, Overrides, PARTITION_LIMIT_CONFIG, PROTECTION_CONFIG,
+};
 use tailwater_settings::client::BlockingClient;
 use tailwater_shards::wall_clock_ms;
 use tailwater_terminal::table::{Column, Row};
@@ -114,6 +116,9 @@ pub(crate) async fn copy_topic(
         other => other?,
     };
 
+    if copy.partitions.iter().all(|progress| progress.records == 0) {
+        notice!("warning: the bucket has no records of this topic");
+    }
     if open_transactions > 0 {
         notice!(
             "left out {} without a commit marker in the bucket",
@@ -162,7 +167,12 @@ fn prepare_topic(
     // local log was.
     let limit = configs.remove_entry(PARTITION_LIMIT_CONFIG);
     let limit = limit.map(|(key, value)| ConfigChange::Set(key, value));
-    let changes = Vec::from_iter(changes.into_iter().chain(limit));
+    // Protect the topic only after the copy, so that an incomplete one can be deleted. A state topic
+    // whose protection was lifted for its deletion gets its default again.
+    let protection = configs.remove_entry(PROTECTION_CONFIG);
+    let protection = protection.filter(|(_, value)| value == "true");
+    let protection = protection.map(|(key, value)| ConfigChange::Set(key, value));
+    let changes = Vec::from_iter(changes.into_iter().chain(limit).chain(protection));
     // Validate the changes without applying them (`true`), so that a missing permission is found
     // before the copy. Brokers authorize a change before they look for its topic, so "unknown
     // topic" means that the change is permitted.
@@ -227,6 +237,7 @@ fn check_existing(
         "topic {name} would replace the timestamps; set {key}={value} until it is restored"
     );
 
+    notice!("topic {name} exists and is empty, so it keeps its own configuration");
     let values = configs
         .into_iter()
         .filter_map(|config| Some((config.name, config.value?)));

@@ -191,7 +191,7 @@ async fn check(
     // problem. The cluster removes a topic from the backup before it deletes the objects, so
     // reloading the backup reveals such a deletion.
     let is_deleted = async |topic| match load_metadata(&bucket).await {
-        Ok(Some((_, state))) => state.image().topic_by_id(topic).is_none(),
+        Ok(Some((_, state))) => !state.image().keeps_objects_of(topic),
         _ => false,
     };
     let report = bucket.verify_with_deletions(&is_deleted).await?;

@@ -40,6 +40,7 @@ pub mod markers;
 pub mod partition_traffic;
 pub mod prevalidate;
 pub mod produce;
+pub mod purge;
 pub mod remote_status;
 mod request;
 pub mod response;

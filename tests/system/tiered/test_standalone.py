@@ -107,6 +107,8 @@ def test_lifecycle(deployment, engine):
     deployment.verify()
 
     deployment.command("topics", "delete", "events", "payments", "--execute")
+    for topic in ("events", "payments"):
+        deployment.command("topics", "purge", topic, "--execute")
     deployment.wait("the topics' objects are deleted", lambda: not deployment.objects("/topics/"))
     deployment.verify()
     node.stop()

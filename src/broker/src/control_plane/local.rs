@@ -26,8 +26,8 @@ use tailwater_metadata::{
     MetadataState,
 };
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::spawn_blocking;
 use tailwater_shards::sync::Semaphore;
+use tailwater_shards::{spawn_blocking, wall_clock_ms};
 
 use crate::broker::BrokerShard;
 use crate::remote::read_only;
@@ -87,6 +87,9 @@ impl LocalControlPlane {
         let _permit = self.turn.acquire(1).await;
 
         // Decide the change, which updates the controller's state, and encode its records.
+        self.controller
+            .borrow_mut()
+            .set_wall_clock_ms(wall_clock_ms());
         let is_large = is_large(&request, self.controller.borrow().state().image());
         let decide = move |controller: &mut Controller| {
             let decision = handle(controller, request);

@@ -63,7 +63,9 @@ impl JournalSweeps {
 
         let image = broker.image();
         let has_diskless = broker.has_diskless_topics();
-        if !has_diskless && !self.has_work.get() && image.remote_deletions().len() == 0 {
+        let has_deleted_topics =
+            image.remote_deletions().len() > 0 || image.restorable_topics().next().is_some();
+        if !has_diskless && !self.has_work.get() && !has_deleted_topics {
             return;
         }
 
@@ -117,7 +119,7 @@ async fn sweep(broker: &BrokerShard, bucket: &Bucket, journal: Uuid) -> bool {
     // backup in the bucket can: a topic is backed up before its first batch is written, so a later
     // backup omits the topic only after its deletion.
     let is_deleted = async |topic: Uuid| {
-        if broker.image().topic_by_id(topic).is_some() {
+        if broker.image().keeps_objects_of(topic) {
             return false;
         }
         if backup::is_deletion_backed_up(broker, topic) {

@@ -16,7 +16,8 @@
 //!   there.
 //! - `claim` and `compaction_hold` protect the bucket from a copy of the cluster's disks.
 //! - `readiness` tells whether this node could take over a diskless partition.
-//! - `topic_deletion` removes the objects of deleted topics.
+//! - `topic_deletion` removes the objects of deleted topics, once `grace_periods` has found that
+//!   they need no longer be restorable.
 //! - `moving` hands a partition's pending work to another shard.
 //! - `read_only` follows another cluster's bucket, instead of all of the above.
 //!
@@ -33,6 +34,7 @@ mod claim;
 mod compaction_hold;
 mod diskless;
 pub(crate) mod eviction;
+mod grace_periods;
 mod journal_marks;
 mod journal_sweep;
 pub(crate) mod journal_views;

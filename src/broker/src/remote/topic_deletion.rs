@@ -1,9 +1,9 @@
 //! Removes the objects of deleted topics from the bucket (the object store).
 //!
-//! All objects of a topic share a key *prefix*. The controller records a *remote deletion* together
-//! with each topic deletion. Only that record permits emptying a topic's prefix; a topic that is
-//! merely unknown is left alone. The metadata backups in the bucket include the record, so a
-//! restored cluster completes the deletion.
+//! All objects of a topic share a key *prefix*. The controller records a *remote deletion* when a
+//! topic is deleted, or when its grace period ends. Only that record permits emptying a topic's
+//! prefix; a topic that is merely unknown is left alone. The metadata backups in the bucket include
+//! the record, so a restored cluster completes the deletion.
 //!
 //! The active broker with the lowest ID does the work, in [`DeletionTask::run_pass`]. The work is
 //! idempotent, so two nodes may overlap.
@@ -24,6 +24,7 @@ use tailwater_tiered::Bucket;
 use uuid::Uuid;
 
 use super::backup;
+use super::grace_periods::GracePeriods;
 use crate::broker::BrokerShard;
 
 /// The shortest time for which a prefix must stay empty. It outlasts the pauses between the retries
@@ -46,6 +47,7 @@ pub(crate) fn start(broker: &Rc<BrokerShard>, interval: Duration) {
     }
     let mut task = DeletionTask {
         broker: Rc::clone(broker),
+        grace_periods: GracePeriods::new(),
         emptied_at: BTreeMap::new(),
         fenced_at: now(),
         last_failed: Uuid::nil(),
@@ -53,6 +55,7 @@ pub(crate) fn start(broker: &Rc<BrokerShard>, interval: Duration) {
     let run = async move {
         while !task.broker.is_stopping() {
             if let Some(bucket) = task.broker.bucket() {
+                task.count_down().await;
                 task.run_pass(&bucket).await;
             }
             sleep(interval).await;
@@ -64,6 +67,7 @@ pub(crate) fn start(broker: &Rc<BrokerShard>, interval: Duration) {
 /// The state of the deletion task between two passes.
 struct DeletionTask {
     broker: Rc<BrokerShard>,
+    grace_periods: GracePeriods,
     /// The time since which each pending topic's prefix has been empty, as far as this node knows.
     emptied_at: BTreeMap<Uuid, Instant>,
     /// The last time that a broker was seen to be fenced. A fenced broker's metadata may be
@@ -75,6 +79,15 @@ struct DeletionTask {
 }
 
 impl DeletionTask {
+    /// Measures the grace periods, and reports them if this node is responsible.
+    async fn count_down(&mut self) {
+        let image = self.broker.image();
+        self.grace_periods.track(&image).await;
+        if self.is_responsible(&image) {
+            self.grace_periods.report(&self.broker).await;
+        }
+    }
+
     /// Empties the prefixes of the deleted topics that are due, and tells the controller which
     /// deletions are finished.
     async fn run_pass(&mut self, bucket: &Bucket) {

@@ -89,6 +89,8 @@ impl MetadataUpdate {
                 | MetadataRecord::SetOwner { .. }
                 | MetadataRecord::SetResourceConfigs { .. }
                 | MetadataRecord::SetRemoteDeletion { .. }
+                | MetadataRecord::KeepDeletedTopic(_)
+                | MetadataRecord::SetGracePeriods(_)
                 | MetadataRecord::SetFeatureLevel { .. } => {}
             }
         }

@@ -38,6 +38,7 @@
 mod log_reader;
 mod partitions;
 mod report;
+mod selection;
 mod topic;
 
 use std::collections::BTreeMap;
@@ -50,7 +51,7 @@ use futures_util::future::LocalBoxFuture;
 use tailwater_backoff::Backoff;
 use tailwater_metadata::config::STORAGE_MODE_CONFIG;
 use tailwater_metadata::{
-    MetadataImage, MetadataRecord, MetadataState, OFFSETS_TOPIC, PRODUCER_IDS_PER_GENERATION, Topic,
+    MetadataImage, MetadataRecord, MetadataState, OFFSETS_TOPIC, PRODUCER_IDS_PER_GENERATION,
 };
 use tailwater_shards::{random_uuid, sleep};
 use tailwater_storage::{
@@ -61,8 +62,10 @@ use uuid::Uuid;
 
 use self::partitions::PartitionRestorer;
 pub use self::report::{RestoreError, RestoreReport, RestoreSource, RestoredPartition};
+pub use self::selection::TopicCandidate;
+use self::selection::{SelectedTopic, check_not_purged};
 pub use self::topic::{BackupRecord, RecordSink, TopicBackup};
-use crate::remote::backup::format::{BackupContents, Provenance};
+use crate::remote::backup::format::{BackupContents, Provenance, TopicEntry, manifest_kind};
 use crate::remote::backup::{BackupError, MetadataBackup, choose_cluster};
 
 /// The distance from a backup's epoch bound to the restored generation. It covers the elections and
@@ -92,6 +95,8 @@ pub struct RestoreConfig {
     pub cluster_id: Option<Uuid>,
     /// The only topic to restore. The bucket then stays with its cluster.
     pub topic: Option<String>,
+    /// The ID of `topic`. Required if deleted topics make its name ambiguous.
+    pub topic_id: Option<Uuid>,
     /// Whether the directory is for the first node of a cluster, instead of a standalone broker.
     pub is_cluster: bool,
     /// Whether a diskless partition ends at a damaged journal object, instead of failing the
@@ -128,18 +133,21 @@ async fn run(mut config: RestoreConfig) -> Result<RestoreReport, RestoreError> {
     let mut state = backup.state(Arc::default())?;
     let epoch = restored_epoch(&backup)?;
 
-    // Check the diskless partitions before anything is written.
-    let only_topic = config.topic.as_deref();
-    let accepts_loss = config.accepts_journal_loss;
-    let mut lost_partitions =
-        find_lost_partitions(&bucket, state.image(), only_topic, accepts_loss).await?;
-
     // For a restore of one topic, reduce the metadata to that topic.
-    if let Some(name) = only_topic {
-        let id = find_topic(&backup, state.image(), name)?.id;
-        Arc::make_mut(&mut backup.contents).records = records_of_topic(state.image(), id);
+    let only_topic = config.topic.as_deref();
+    let find = |name: &str| SelectedTopic::find(&backup, name, config.topic_id);
+    let selected = only_topic.map(find).transpose()?;
+    if let Some(selected) = &selected {
+        reduce_to_topic(Arc::make_mut(&mut backup.contents), selected);
         state = backup.state(Arc::default())?;
     }
+
+    // Check the diskless partitions before anything is written. The reduced metadata no longer says
+    // which topics are diskless.
+    let accepts_loss = config.accepts_journal_loss;
+    let original = selected.as_ref().map_or(&state, |selected| &selected.state);
+    let mut lost_partitions =
+        find_lost_partitions(&bucket, original.image(), only_topic, accepts_loss).await?;
 
     // Create the data directory, fence the old cluster and store the metadata.
     let mut storage = None;
@@ -170,13 +178,17 @@ async fn run(mut config: RestoreConfig) -> Result<RestoreReport, RestoreError> {
     }
 
     // Restore the logs. A diskless partition without a manifest reports that as journal damage.
-    let restorer =
-        PartitionRestorer::new(bucket, storage.clone(), epoch, Arc::clone(&backup.contents));
+    let contents = Arc::clone(&backup.contents);
+    let restorer = PartitionRestorer::new(bucket.clone(), storage.clone(), epoch, contents);
     let mut partitions = Box::pin(restorer.restore_all(state.image(), accepts_loss)).await?;
     for report in &mut partitions {
         if report.journal_damage.is_none() {
             report.journal_damage = lost_partitions.remove(&report.name());
         }
+    }
+
+    if let Some(selected) = &selected {
+        check_not_purged(&bucket, selected.topic.id).await?;
     }
 
     // Write the checkpoint and remove the marker.
@@ -193,6 +205,7 @@ async fn run(mut config: RestoreConfig) -> Result<RestoreReport, RestoreError> {
         cluster_id,
         backup_time_ms: backup.written_ms,
         clamped_offsets: restorer.clamped_offsets(),
+        topic_deleted_ms: selected.and_then(|selected| selected.deleted_ms),
         partitions,
     })
 }
@@ -256,17 +269,17 @@ fn cluster_plan(backup: &MetadataBackup) -> ClusterPlan {
     }
 }
 
-/// Returns the topic `name` of a backup's `image`, if the bucket has its records.
-fn find_topic<'a>(
-    backup: &MetadataBackup,
-    image: &'a MetadataImage,
-    name: &str,
-) -> Result<&'a Arc<Topic>, RestoreError> {
-    match image.topic(name).filter(|topic| !topic.is_internal()) {
-        Some(topic) if backup.is_uploaded(topic.id) => Ok(topic),
-        Some(_) => Err(RestoreError::LocalTopic(name.to_owned())),
-        None => Err(RestoreError::UnknownTopic(name.to_owned())),
-    }
+/// Reduces a backup to one topic and the committed offsets.
+fn reduce_to_topic(contents: &mut BackupContents, selected: &SelectedTopic) {
+    let topic = &selected.topic;
+    contents.records = records_of_topic(selected.state.image(), topic.id);
+
+    // A deleted topic has no entry.
+    contents.topics.entry(topic.id).or_insert(TopicEntry {
+        partitions: topic.partitions,
+        replication_factor: 1,
+        kind: manifest_kind(topic),
+    });
 }
 
 /// Returns the encoded metadata of a broker without a bucket, whose only topics are `topic` and the
@@ -284,7 +297,7 @@ fn records_of_topic(image: &MetadataImage, topic: Uuid) -> Vec<Bytes> {
             *id == topic || &**name == OFFSETS_TOPIC
         }
         MetadataRecord::SetPlacement { id, .. } => *id == topic,
-        MetadataRecord::SetRemoteDeletion { .. } => false,
+        MetadataRecord::SetRemoteDeletion { .. } | MetadataRecord::KeepDeletedTopic(_) => false,
         _ => true,
     });
     records.iter().map(MetadataRecord::encode).collect()
@@ -338,7 +351,7 @@ async fn fence_cluster(
             ..BackupContents::clone(&latest.contents)
         }),
     };
-    if !backup.store(bucket).await? {
+    if !backup.store(bucket, Some(&latest)).await? {
         return Err(RestoreError::ConcurrentWriter);
     }
     Ok(backup)

@@ -10,6 +10,7 @@ use tailwater_storage::StorageError;
 use tailwater_tiered::RemoteError;
 use uuid::Uuid;
 
+use super::TopicCandidate;
 use crate::{BackupError, BrokerError};
 
 /// The result of a restore or a dry run.
@@ -22,6 +23,8 @@ pub struct RestoreReport {
     /// The number of committed offsets that were lowered to the end of their partition. Zero in a
     /// dry run.
     pub clamped_offsets: usize,
+    /// The Unix time at which the topic was deleted, in the restore of one deleted topic.
+    pub topic_deleted_ms: Option<i64>,
     /// All partitions, sorted by topic name and index.
     pub partitions: Vec<RestoredPartition>,
 }
@@ -117,9 +120,27 @@ pub enum RestoreError {
     DamagedJournal(RemoteError),
     /// The requested topic is not in the newest metadata backup, or is internal.
     #[error(
-        "the bucket has no topic {0} to restore; `--dry-run` without `--topic` lists its topics"
+        "the bucket has no topic {0} to restore; `--dry-run` without `--topic` lists its topics, \
+         and `tailwater topics deleted` the deleted ones that it still keeps"
     )]
     UnknownTopic(String),
+    /// No topic with the requested name has the requested ID.
+    #[error(
+        "the bucket has no topic {0} with this ID; `tailwater topics deleted` lists the deleted \
+         topics that it still keeps"
+    )]
+    UnknownTopicId(String),
+    /// Several topics have the requested name, and no ID was given.
+    #[error("the bucket has several topics named {name}; choose one with --topic-id")]
+    AmbiguousTopic {
+        /// The name.
+        name: String,
+        /// The deleted topics in the order of their deletion, and then the live one.
+        candidates: Vec<TopicCandidate>,
+    },
+    /// The bucket's running owner began to remove the topic's objects while they were read.
+    #[error("the topic was purged, or its grace period ended, while it was being read")]
+    Purged,
     /// The requested topic's records were never uploaded.
     #[error("the bucket has no records of topic {0}, which is not tiered, diskless or compacted")]
     LocalTopic(String),

@@ -7,7 +7,6 @@
 //! transactions were aborted, and then to pass the other records to a sink.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
@@ -20,7 +19,8 @@ use tailwater_tiered::{Bucket, JournalAccess, RemoteConfig};
 use uuid::Uuid;
 
 use super::log_reader::{LogCursor, read_journals};
-use super::{RestoreError, choose_cluster, find_lost_partitions, find_topic, load_backup, retry};
+use super::selection::{SelectedTopic, check_not_purged};
+use super::{RestoreError, choose_cluster, find_lost_partitions, load_backup, retry};
 
 /// A committed record of a [`TopicBackup`].
 #[derive(Debug)]
@@ -94,7 +94,7 @@ impl Transactions {
     }
 }
 
-/// One topic in a bucket, whose cluster may still be running.
+/// One live or deleted topic in a bucket, whose cluster may still be running.
 pub struct TopicBackup {
     /// The number of partitions.
     pub partitions: i32,
@@ -102,13 +102,17 @@ pub struct TopicBackup {
     pub configs: Overrides,
     /// Whether the newest records are in journals.
     pub is_diskless: bool,
+    /// The Unix time of the deletion, if the topic is deleted.
+    pub deleted_ms: Option<i64>,
+    id: Uuid,
     bucket: Bucket,
     /// The start of each partition that has a manifest.
     starts: BTreeMap<TopicPartition, LogCursor>,
 }
 
 impl TopicBackup {
-    /// Finds topic `name`. `cluster_id` is required if the bucket holds several clusters.
+    /// Finds topic `name`. `cluster_id` is required if the bucket holds several clusters, and
+    /// `topic_id` if deleted topics make the name ambiguous.
     ///
     /// # Errors
     /// Fails if the bucket has no records of such a topic, or its metadata or manifests cannot be
@@ -117,14 +121,18 @@ impl TopicBackup {
         mut remote: RemoteConfig,
         cluster_id: Option<Uuid>,
         name: &str,
+        topic_id: Option<Uuid>,
     ) -> LocalBoxFuture<'_, Result<Self, RestoreError>> {
         remote.is_read_only = true;
         Box::pin(async move {
             let cluster_id = retry(async || Ok(choose_cluster(&remote, cluster_id).await?)).await?;
             let bucket = Bucket::new(remote, cluster_id);
             let backup = retry(async || load_backup(&bucket).await).await?;
-            let state = backup.state(Arc::default())?;
-            let topic = find_topic(&backup, state.image(), name)?;
+            let SelectedTopic {
+                state,
+                topic,
+                deleted_ms,
+            } = SelectedTopic::find(&backup, name, topic_id)?;
             // Fail if a diskless partition has lost its manifest.
             find_lost_partitions(&bucket, state.image(), Some(name), false).await?;
 
@@ -142,8 +150,10 @@ impl TopicBackup {
 
             Ok(Self {
                 partitions: topic.partitions,
-                configs: state.image().overrides_with_retention(topic),
+                configs: state.image().overrides_with_retention(&topic),
                 is_diskless: topic.config.is_diskless,
+                deleted_ms,
+                id: topic.id,
                 bucket,
                 starts,
             })
@@ -156,7 +166,7 @@ impl TopicBackup {
     /// before `sink` is called.
     ///
     /// # Errors
-    /// Fails if an object is missing or corrupt, or if `sink` fails.
+    /// Fails if an object is missing or corrupt, if the topic is purged, or if `sink` fails.
     pub fn read_committed<'a>(
         &'a self,
         sink: &'a mut RecordSink<'_>,
@@ -188,6 +198,7 @@ impl TopicBackup {
                 Ok(())
             };
             Box::pin(self.read_batches(&mut copy)).await?;
+            check_not_purged(&self.bucket, self.id).await?;
 
             Ok(outcomes
                 .values()

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use tailwater_coordinator::state_log::{STATE_TARGET, truncated};
 use tailwater_metadata::config::{BrokerSettings, Overrides};
 use tailwater_metadata::security::SecurityRecord;
-use tailwater_metadata::{MetadataImage, MetadataRecord, Phase, PlacementReason};
+use tailwater_metadata::{MetadataImage, MetadataRecord, Phase, PlacementReason, RestorableTopic};
 use tracing::{Level, info};
 use uuid::Uuid;
 
@@ -135,20 +135,38 @@ fn log_record<'a>(
         MetadataRecord::SetFeatureLevel { name, level } => {
             info!(target: STATE_TARGET, feature = name, to = level, "feature level changed");
         }
-        MetadataRecord::SetRemoteDeletion {
-            id,
-            is_pending: false,
-        } => {
-            info!(target: STATE_TARGET, %id, "deleted topic removed from remote storage");
+        MetadataRecord::KeepDeletedTopic(topic) => log_grace_period(topic),
+        MetadataRecord::SetRemoteDeletion { id, is_pending } => {
+            log_remote_deletion(before, *id, *is_pending)
         }
         MetadataRecord::SetPartitionStates { id, states } => partition_logger.log(*id, states),
         MetadataRecord::Secure(record) => log_security(record),
-        MetadataRecord::SetRemoteDeletion { .. }
+        MetadataRecord::SetGracePeriods(_)
         | MetadataRecord::GrantProducerIds { .. }
         | MetadataRecord::SetJournalMarks { .. }
         | MetadataRecord::SetOwner { .. }
         | MetadataRecord::SetBroker(_)
         | MetadataRecord::RemoveBroker { .. } => {}
+    }
+}
+
+fn log_grace_period(topic: &RestorableTopic) {
+    info!(
+        target: STATE_TARGET,
+        topic = &*topic.name,
+        id = %topic.id,
+        grace_ms = topic.grace_ms,
+        "deleted topic stays restorable from remote storage"
+    );
+}
+
+/// Logs the end of a grace period, or of the removal of a topic's objects.
+fn log_remote_deletion(before: &MetadataImage, id: Uuid, is_pending: bool) {
+    if !is_pending {
+        info!(target: STATE_TARGET, %id, "deleted topic removed from remote storage");
+    } else if let Some(topic) = before.restorable_topic(id) {
+        let topic = &*topic.name;
+        info!(target: STATE_TARGET, topic, %id, "deleted topic is no longer restorable");
     }
 }
 

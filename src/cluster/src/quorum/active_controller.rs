@@ -24,7 +24,9 @@ use tailwater_metadata::{
 use tailwater_raft::{LeaderContact, MemberId, RaftError, RaftNode};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::{Notify, Semaphore};
-use tailwater_shards::{Counter, Instant, count_many, now, random_u64, spawn_blocking, timeout};
+use tailwater_shards::{
+    Counter, Instant, count_many, now, random_u64, spawn_blocking, timeout, wall_clock_ms,
+};
 
 use super::metadata_log::{CommittedMetadata, records_entry};
 use super::transport::RefusedConnections;
@@ -159,6 +161,9 @@ impl ActiveController {
         let _permit = self.decision_lock.acquire(1).await;
 
         self.controller.borrow_mut().set_time(since_origin(now()));
+        self.controller
+            .borrow_mut()
+            .set_wall_clock_ms(wall_clock_ms());
         self.controller
             .borrow_mut()
             .set_committed_version(self.committed_version.get());

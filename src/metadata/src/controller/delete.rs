@@ -6,6 +6,7 @@
 
 use super::{Controller, Decision, split_duplicates};
 use crate::MetadataError;
+use crate::config::protected_error;
 use crate::record::MetadataRecord;
 use crate::{DeletedTopic, Requester, TRANSACTIONS_TOPIC, TopicKey};
 use std::collections::BTreeSet;
@@ -79,6 +80,8 @@ impl Controller {
                            never complete."
                 .to_owned();
             Err(MetadataError::InvalidTopic(message))
+        } else if topic.config.is_protected {
+            Err(protected_error(&topic.name))
         } else if let Err(error) = self.begin_remote_deletion(&topic, requester, records) {
             Err(error)
         } else {

@@ -5,7 +5,7 @@ use uuid::Uuid;
 use super::Controller;
 use crate::cluster_request::{QuorumDescription, QuorumMember, UpdateFeaturesRequest};
 use crate::{
-    KAFKA_METADATA_VERSION, METADATA_FORMAT_FEATURE, MetadataError, MetadataRecord,
+    KAFKA_METADATA_VERSION, METADATA_FORMAT_FEATURE, MetadataError, MetadataRecord, SECOND_LEVEL,
     supported_features,
 };
 use tailwater_shards_api::ShardId;
@@ -23,6 +23,10 @@ enum FeatureLevelError {
     UnsupportedByBroker(i32),
     #[error("A downgrade must be requested explicitly.")]
     ImplicitDowngrade,
+    #[error(
+        "Deleted topics are still restorable. Purge those that `tailwater topics deleted` lists."
+    )]
+    RestorableTopics,
 }
 
 impl Controller {
@@ -95,6 +99,12 @@ impl Controller {
         }
         if level < current && !may_downgrade {
             return Err(FeatureLevelError::ImplicitDowngrade);
+        }
+        if name == METADATA_FORMAT_FEATURE
+            && level < SECOND_LEVEL
+            && !self.state.image().kept_topics.is_empty()
+        {
+            return Err(FeatureLevelError::RestorableTopics);
         }
         Ok(current)
     }

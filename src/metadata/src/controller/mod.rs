@@ -93,6 +93,8 @@ pub struct Controller {
     control: Option<Box<cluster::ClusterControl>>,
     /// The latest rejection by a budget, until [`Self::take_rejection`] returns it.
     rejection: RefCell<Option<BudgetRejection>>,
+    /// See [`Self::set_wall_clock_ms`].
+    wall_clock_ms: i64,
 }
 
 impl Controller {
@@ -112,6 +114,7 @@ impl Controller {
             nodes,
             control: None,
             rejection: RefCell::default(),
+            wall_clock_ms: 0,
         }
     }
 
@@ -127,6 +130,11 @@ impl Controller {
     #[must_use]
     pub fn with_log_shards(self, log_shards: u16) -> Self {
         Self { log_shards, ..self }
+    }
+
+    /// Sets the Unix time that is recorded with the deletion of a topic. No decision depends on it.
+    pub fn set_wall_clock_ms(&mut self, now_ms: i64) {
+        self.wall_clock_ms = now_ms;
     }
 
     /// Returns the state, including all changes decided so far.
@@ -151,6 +159,9 @@ impl Controller {
             Request::FinishRemoteDeletions(request) => self
                 .decide(|this, records| this.finish_remote_deletions(&request.topic_ids, records))
                 .map(Response::FinishRemoteDeletions),
+            Request::ShortenGracePeriods(request) => self
+                .decide(|this, records| this.shorten_grace_periods(&request.remaining_ms, records))
+                .map(Response::ShortenGracePeriods),
             Request::SetJournalMarks(request) => self
                 .decide(|this, records| this.set_journal_marks(&request.updates, records))
                 .map(Response::SetJournalMarks),

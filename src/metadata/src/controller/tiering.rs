@@ -8,13 +8,15 @@
 //!   when a broker default changes.
 //! - Deleting a topic records a *pending remote deletion*, which permits the brokers to remove the
 //!   topic's objects in the background. A broker reports when the objects are gone, and the
-//!   controller then drops the entry.
+//!   controller then drops the entry. A topic that is uploaded first stays
+//!   [restorable](RestorableTopic) for a grace period.
 //! - A *diskless* topic has no followers. Its leaders write new batches to the *journal*, a
 //!   sequence of objects in the bucket, before they acknowledge them. After each object, the leader
 //!   sends a *mark*, which says how far the bucket must now reach, such as "up to offset 500". If a
 //!   later leader finds only 400 offsets there, the mark tells it that the bucket has lost objects.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use uuid::Uuid;
 
@@ -22,11 +24,13 @@ use super::Controller;
 use crate::config::{BrokerScope, Overrides, TopicConfig, tiering};
 use crate::limits::Usage;
 use crate::{
-    Item, JournalMark, JournalMarkUpdate, MetadataError, MetadataRecord, OFFSETS_TOPIC, Requester,
-    TRANSACTIONS_TOPIC, Topic,
+    DELETION_GRACE_CONFIG, Item, JournalMark, JournalMarkUpdate, METADATA_FORMAT_FEATURE,
+    MetadataError, MetadataRecord, OFFSETS_TOPIC, PartitionState, Requester, RestorableTopic,
+    SECOND_LEVEL, TRANSACTIONS_TOPIC, Topic,
 };
 
-/// The most pending remote deletions. See `begin_remote_deletion` for what happens at the limit.
+/// The most pending remote deletions and restorable topics together. See `begin_remote_deletion`
+/// for what happens at the limit.
 pub const REMOTE_DELETIONS_MAX: usize = 50_000;
 
 impl Controller {
@@ -87,9 +91,9 @@ impl Controller {
         Ok(())
     }
 
-    /// Records a pending remote deletion for `topic`, which is about to be deleted. Every topic
-    /// gets such an entry if there is a bucket, because the topic may have been tiered or compacted
-    /// earlier.
+    /// Records a grace period or a pending remote deletion for `topic`, which is about to be
+    /// deleted. Every topic gets such an entry if there is a bucket, because the topic may have been
+    /// tiered or compacted earlier.
     ///
     /// The entries share a budget of [`REMOTE_DELETIONS_MAX`]. If it has no room for the requester,
     /// the deletion fails if the topic's configuration suggests that it has objects in the bucket.
@@ -113,13 +117,17 @@ impl Controller {
             config.remote_storage_enable || config.remote_delete_on_disable || config.compact;
 
         let id = topic.id;
-        match self.check_item(Item::RemoteDeletion(id), Usage::entry(0), requester) {
+        let restorable = self.restorable_topic(topic);
+        let size = restorable
+            .as_ref()
+            .map_or(Usage::entry(0), RestorableTopic::usage);
+        match self.check_item(Item::RemoteDeletion(id), size, requester) {
             Ok(owner) => {
-                let is_pending = true;
-                self.write(
-                    MetadataRecord::SetRemoteDeletion { id, is_pending },
-                    records,
-                );
+                let record = match restorable {
+                    Some(topic) => MetadataRecord::KeepDeletedTopic(Arc::new(topic)),
+                    None => begin_removal(id),
+                };
+                self.write(record, records);
                 self.write_owner(owner, records);
             }
             Err(error) if needs_entry => {
@@ -129,6 +137,62 @@ impl Controller {
             Err(_) => {}
         }
         Ok(())
+    }
+
+    /// Returns what a restore needs to know of `topic` after its deletion, or `None` if the topic
+    /// gets no grace period.
+    fn restorable_topic(&self, topic: &Topic) -> Option<RestorableTopic> {
+        let image = self.state.image();
+        let grace_ms: u64 = image.settings().number(DELETION_GRACE_CONFIG);
+        // A compacted mirror has no snapshots.
+        let has_snapshots = topic.config.compact && topic.mirror().is_none();
+        let is_uploaded = topic.config.remote_storage_enable || has_snapshots;
+        if grace_ms == 0
+            || !is_uploaded
+            || topic.is_internal()
+            || !image.has_feature(METADATA_FORMAT_FEATURE, SECOND_LEVEL)
+        {
+            return None;
+        }
+
+        let leader_epoch = |partition| match topic.state(partition) {
+            Some(state) => state.leader_epoch,
+            None => PartitionState::unreplicated(topic, partition, self.generation, 0).leader_epoch,
+        };
+        Some(RestorableTopic {
+            id: topic.id,
+            name: Arc::clone(&topic.name),
+            partitions: topic.partitions,
+            configs: image.overrides_with_retention(topic),
+            leader_epoch_max: (0..topic.partitions).map(leader_epoch).max().unwrap_or(0),
+            deleted_ms: self.wall_clock_ms,
+            grace_ms,
+            remaining_ms: grace_ms,
+        })
+    }
+
+    /// Lowers the time that remains of grace periods, and begins the removal of the topics that
+    /// have none left.
+    pub(super) fn shorten_grace_periods(
+        &mut self,
+        periods: &[(Uuid, u64)],
+        records: &mut Vec<MetadataRecord>,
+    ) {
+        let mut shortened = Vec::new();
+        for &(id, remaining_ms) in periods {
+            let Some(topic) = self.state.image().restorable_topic(id) else {
+                continue;
+            };
+            if remaining_ms == 0 {
+                self.write(begin_removal(id), records);
+            } else if remaining_ms < topic.remaining_ms {
+                shortened.push((id, remaining_ms));
+            }
+        }
+
+        if !shortened.is_empty() {
+            self.write(MetadataRecord::SetGracePeriods(shortened), records);
+        }
     }
 
     /// Stores the marks that leaders send for their diskless partitions, with one record per topic.
@@ -196,5 +260,13 @@ impl Controller {
                 );
             }
         }
+    }
+}
+
+/// Returns the record that permits the brokers to remove the objects of the topic `id`.
+fn begin_removal(id: Uuid) -> MetadataRecord {
+    MetadataRecord::SetRemoteDeletion {
+        id,
+        is_pending: true,
     }
 }

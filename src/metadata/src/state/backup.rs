@@ -14,7 +14,7 @@ use crate::config::{
 };
 use crate::limits::PARTITIONS;
 use crate::{Item, MetadataError, MetadataImage, MetadataRecord, TRANSACTIONS_TOPIC, Topic};
-use crate::{Placement, PlacementCause};
+use crate::{Placement, PlacementCause, RestorableTopic};
 
 /// The topic keys that decide which records are deleted, each with the broker key of its default.
 const RETENTION_KEYS: [(&str, &str); 5] = [
@@ -119,9 +119,12 @@ impl MetadataImage {
                 .map(MetadataRecord::Secure),
         );
 
+        let restorable = self.restorable_topics().cloned();
+        records.extend(restorable.map(MetadataRecord::KeepDeletedTopic));
+
         // The deletions must come last, so they are restored without their owners.
         for (item, owner) in self.ledger.owners() {
-            if !matches!(item, Item::RemoteDeletion(_)) {
+            if !matches!(item, Item::RemoteDeletion(id) if self.has_remote_deletion(*id)) {
                 records.push(MetadataRecord::SetOwner {
                     item: item.clone(),
                     owner: Arc::clone(owner),
@@ -155,6 +158,7 @@ impl MetadataState {
             match &record {
                 MetadataRecord::CreateTopic { overrides, .. } => check_stored_topic(overrides)?,
                 MetadataRecord::SetBrokerValues { values, .. } => check_stored_broker(values)?,
+                MetadataRecord::KeepDeletedTopic(topic) => topic.check_stored()?,
                 MetadataRecord::Secure(_)
                 | MetadataRecord::SetResourceConfigs { .. }
                 | MetadataRecord::SetOwner { .. }
@@ -169,5 +173,22 @@ impl MetadataState {
             }
         }
         Ok(state)
+    }
+
+    /// Returns a backup's state with `topic` in place of all its topics, so that a restore can read
+    /// the deleted topic like any other. The committed offsets go too, because those under the
+    /// topic's name belong to a later topic.
+    ///
+    /// # Panics
+    /// If the topic has no partitions, which [`Self::from_backup`] rules out.
+    #[must_use]
+    pub fn with_only_deleted_topic(mut self, topic: &RestorableTopic) -> Self {
+        let ids = Vec::from_iter(self.image.topics().map(|other| other.id));
+        for id in ids {
+            self.image.remove(id);
+        }
+        self.create(topic.id, &topic.name, topic.partitions, 0, &topic.configs)
+            .expect("the topic has partitions, and conflicts with no other");
+        self
     }
 }

@@ -17,7 +17,7 @@ use crate::config::{
     BrokerScope, BrokerSettings, Overrides, TopicConfig, check_stored_broker, check_stored_topic,
 };
 use crate::placement::{self, SlotUsage};
-use crate::{Item, MetadataError, Placement, PlacementCause};
+use crate::{Item, MetadataError, Placement, PlacementCause, RestorableTopic};
 use bytes::Bytes;
 use std::sync::Arc;
 use tailwater_codec::StoredFormat;
@@ -28,9 +28,11 @@ use uuid::Uuid;
 const FIRST_SNAPSHOT_VERSION: u8 = 1;
 /// The format version that adds the owners of items.
 const OWNERS_SNAPSHOT_VERSION: u8 = 2;
-/// The format version that adds the topics' placements and the brokers' log shards. All snapshots
-/// are written in it.
+/// The format version that adds the topics' placements and the brokers' log shards.
 const PLACEMENT_SNAPSHOT_VERSION: u8 = 3;
+/// The format version that adds the restorable topics. A snapshot without any has the previous
+/// version, which the nodes of release 0.1.0 can read.
+const RESTORABLE_SNAPSHOT_VERSION: u8 = 4;
 
 /// The encoded size of a topic with an empty name and no overrides.
 const TOPIC_BYTES_MIN: usize = 16 + 4 + 4 + 8 + 4;
@@ -101,6 +103,12 @@ impl MetadataState {
             MetadataRecord::SetRemoteDeletion { id, is_pending } => {
                 self.image.set_remote_deletion(*id, *is_pending);
             }
+            MetadataRecord::KeepDeletedTopic(topic) => self.image.keep_deleted_topic(topic.clone()),
+            MetadataRecord::SetGracePeriods(periods) => {
+                for (id, remaining_ms) in periods {
+                    self.image.set_grace_period(*id, *remaining_ms);
+                }
+            }
             MetadataRecord::SetPartitions { id, partitions } => {
                 if let Some(topic) = self.image.topic_by_id(*id) {
                     let partitions = (*partitions).max(topic.partitions);
@@ -112,7 +120,8 @@ impl MetadataState {
             }
             MetadataRecord::SetTopicOverrides { id, overrides } => {
                 if let Some(topic) = self.image.topic_by_id(*id) {
-                    let config = TopicConfig::resolve(self.image.settings(), overrides);
+                    let config =
+                        TopicConfig::of_topic(&topic.name, self.image.settings(), overrides);
                     let overrides = overrides.clone();
                     self.image.insert(Topic {
                         overrides,
@@ -245,7 +254,7 @@ impl MetadataState {
             id,
             partitions,
             created_generation,
-            config: TopicConfig::resolve(self.image.settings(), overrides),
+            config: TopicConfig::of_topic(name, self.image.settings(), overrides),
             overrides: overrides.clone(),
             origin: None,
             states: rpds::VectorSync::new_sync(),
@@ -260,7 +269,12 @@ impl MetadataState {
     pub fn snapshot(&self) -> Bytes {
         let mut out = Writer::default();
         let cluster = self.image.cluster();
-        out.u8(PLACEMENT_SNAPSHOT_VERSION);
+        let kept_topics = &self.image.kept_topics;
+        out.u8(if kept_topics.is_empty() {
+            PLACEMENT_SNAPSHOT_VERSION
+        } else {
+            RESTORABLE_SNAPSHOT_VERSION
+        });
         out.u8(cluster.is_some().into());
         out.i64(self.image.next_producer_id());
 
@@ -316,6 +330,13 @@ impl MetadataState {
 
         self.image.encode_journal_marks(&mut out);
 
+        if !kept_topics.is_empty() {
+            out.count(kept_topics.size());
+            for topic in kept_topics.values() {
+                topic.encode(&mut out);
+            }
+        }
+
         let owners = self.image.ledger.owners();
         out.count(owners.len());
         for (item, owner) in owners {
@@ -334,7 +355,7 @@ impl MetadataState {
     fn decode(settings: Arc<BrokerSettings>, bytes: &[u8]) -> Result<Self, MetadataError> {
         let mut from = Reader::new(bytes);
         let version = from.u8()?;
-        StoredFormat::new("the metadata snapshot", PLACEMENT_SNAPSHOT_VERSION.into())
+        StoredFormat::new("the metadata snapshot", RESTORABLE_SNAPSHOT_VERSION.into())
             .check(version.into())?;
         if version < FIRST_SNAPSHOT_VERSION {
             return Err(MetadataError::StoredMetadata(format!(
@@ -395,6 +416,13 @@ impl MetadataState {
         }
         state.image.decode_journal_marks(&mut from)?;
 
+        if version >= RESTORABLE_SNAPSHOT_VERSION {
+            for _ in 0..from.count(16)? {
+                let topic = RestorableTopic::decode(&mut from)?;
+                state.image.keep_deleted_topic(Arc::new(topic));
+            }
+        }
+
         if version >= OWNERS_SNAPSHOT_VERSION {
             for _ in 0..from.count(1)? {
                 let item = Item::decode(&mut from)?;
@@ -441,7 +469,7 @@ mod tests {
 
     #[test]
     fn snapshot_of_a_newer_format_is_rejected() {
-        let newer = MetadataState::decode(Arc::default(), &[PLACEMENT_SNAPSHOT_VERSION + 1]);
+        let newer = MetadataState::decode(Arc::default(), &[RESTORABLE_SNAPSHOT_VERSION + 1]);
         assert!(newer.is_err_and(|error| error.to_string().contains("use a newer version")));
     }
 }

@@ -2,20 +2,22 @@
 //!
 //! Each topic passes three checks in turn: the entry must be well-formed, the client must be
 //! authorized, and the client's mutation quota must have room. The remaining topics are deleted in
-//! one call to the broker.
+//! one call to the broker. A request can instead be a [purge](tailwater_wire::purge).
 
 use std::sync::Arc;
 
 use tailwater_broker::{BrokerError, code_of};
-use tailwater_metadata::{DeletedTopic, TopicKey, error_code};
+use tailwater_metadata::{DeletedTopic, MetadataError, TopicKey, error_code};
 use tailwater_security::Operation;
 use tailwater_shards::YieldingIterator;
 use tailwater_wire::Response;
 use tailwater_wire::messages::delete_topics_request::DeleteTopicState;
 use tailwater_wire::messages::delete_topics_response::DeletableTopicResult;
 use tailwater_wire::messages::{DeleteTopicsRequest, DeleteTopicsResponse};
+use tailwater_wire::purge;
 
 use super::common::{QUOTA_EXCEEDED, message, milliseconds, text, topic_name};
+use super::deleted_topics;
 use crate::request::RequestContext;
 use crate::shard::Shard;
 
@@ -27,6 +29,8 @@ pub(crate) async fn handle(
     context: &RequestContext,
     request: DeleteTopicsRequest,
 ) -> Response {
+    let is_purge = purge::is_purge(&request);
+    let wait_max = milliseconds(request.timeout_ms);
     let states = if context.header.version >= TOPIC_IDS_FROM {
         request.topics
     } else {
@@ -36,6 +40,12 @@ pub(crate) async fn handle(
     let (keys, mut responses) = validate_topics(states);
 
     let authorizer = context.authorizer(shard);
+    if is_purge {
+        let purged = Box::pin(deleted_topics::purge(shard, &authorizer, keys, wait_max)).await;
+        responses.append(&mut purged.into_iter().map(response).collect_yielding().await);
+        return Response::DeleteTopics(DeleteTopicsResponse::default().with_responses(responses));
+    }
+
     let image = shard.broker.image();
     let (keys, denied) = keys
         .into_iter()
@@ -44,8 +54,11 @@ pub(crate) async fn handle(
                 TopicKey::Name(name) => Some(name),
                 TopicKey::Id(id) => image.topic_by_id(*id).map(|topic| &topic.name),
             };
-            // An unknown topic ID needs no authorization.
-            name.is_none_or(|name| authorizer.authorize_topic_or_cluster(Operation::Delete, name))
+            match name {
+                Some(name) => authorizer.authorize_topic_or_cluster(Operation::Delete, name),
+                // An unknown ID cannot be authorized, and the controller may already know it.
+                None => !authorizer.has_rules(),
+            }
         })
         .await;
 
@@ -68,6 +81,9 @@ pub(crate) async fn handle(
         let mut denied = DeletedTopic::from_key(key, Err(BrokerError::TopicDenied));
         if let Some(id) = denied.id {
             let name = image.topic_by_id(id).map(|topic| Arc::clone(&topic.name));
+            if name.is_none() {
+                denied.result = Err(MetadataError::UnknownTopicId.into());
+            }
             denied.name = name.filter(|name| authorizer.authorize_topic(Operation::Describe, name));
         }
         response(denied)
@@ -76,11 +92,7 @@ pub(crate) async fn handle(
 
     let deleted = shard
         .broker
-        .delete_topics(
-            authorizer.requester(),
-            keys,
-            milliseconds(request.timeout_ms),
-        )
+        .delete_topics(authorizer.requester(), keys, wait_max)
         .await;
     responses.append(&mut deleted.into_iter().map(response).collect_yielding().await);
     Response::DeleteTopics(DeleteTopicsResponse::default().with_responses(responses))

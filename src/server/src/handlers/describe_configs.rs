@@ -11,7 +11,9 @@
 use std::sync::Arc;
 
 use tailwater_broker::{BrokerError, CompletedMove, ResponseBudget};
-use tailwater_client::{AdminListener, BrokerRuntime, ShardMove, TopicShards, split_config_value};
+use tailwater_client::{
+    AdminListener, BrokerRuntime, DeletedTopicsPage, ShardMove, TopicShards, split_config_value,
+};
 use tailwater_metadata::balancer::BalancerStatus;
 use tailwater_metadata::config::{
     BrokerProblem, ConfigEntry, ConfigQuery, ConfigResource, ConfigSource, ConfigType,
@@ -29,7 +31,7 @@ use tailwater_wire::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
 use tailwater_wire::{Response, StrBytes};
 
 use super::common::{authorize_config, config_resource, text};
-use super::{broker_loggers, shard_status};
+use super::{broker_loggers, deleted_topics, shard_status};
 use crate::request::RequestContext;
 use crate::security::Authorizer;
 use crate::shard::Shard;
@@ -121,6 +123,12 @@ async fn status_entries(
     }
     if requests_only(query, ResourceKind::OWNERS, OwnedItems::CONFIG) {
         return Some(owned_items(shard, &query.resource.name));
+    }
+    let deleted = ResourceKind::from(DeletedTopicsPage::RESOURCE_TYPE);
+    if requests_only(query, deleted, DeletedTopicsPage::CONFIG) {
+        let page = deleted_topics::list(shard, authorizer, &query.resource.name);
+        let json = Box::pin(page).await;
+        return Some(json.map(|json| vec![read_only(DeletedTopicsPage::CONFIG, json)]));
     }
     if requests_only(query, ResourceKind::Broker, BudgetStatus::CONFIG) {
         if cache.budgets.is_none() {

@@ -18,11 +18,12 @@ use crate::expected_topic::EXPECTED_TOPIC_TAG;
 use crate::forwarding::FORWARDING_TAG;
 use crate::holdings::HOLDINGS_TAG;
 use crate::partition_traffic::TRAFFIC_TAG;
+use crate::purge::PURGE_TAG;
 use crate::remote_status::REMOTE_STATUS_TAG;
 use crate::token_owner::TOKEN_OWNER_TAG;
 
 /// Tailwater's private tags that a canonical body may keep although no schema lists them.
-const PRIVATE_TAGS: [u16; 11] = [
+const PRIVATE_TAGS: [u16; 12] = [
     BUCKET_READERS_TAG,
     REMOTE_STATUS_TAG,
     TRAFFIC_TAG,
@@ -34,6 +35,7 @@ const PRIVATE_TAGS: [u16; 11] = [
     ACCESS_CHANGES_TAG,
     ROLES_TAG,
     EXPECTED_TOPIC_TAG,
+    PURGE_TAG,
 ];
 
 /// The memory charged for a private field, which `kafka-protocol` keeps in a node of a `BTreeMap`.

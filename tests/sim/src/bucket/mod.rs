@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_encryption::MasterKeys;
+use tailwater_metadata::DELETION_GRACE_CONFIG;
 use tailwater_server::ServerConfig;
 use tailwater_shards::object_store::ObjectErrorKind;
 use tailwater_shards::sim::{ObjectFaults, SimObjectStore};
@@ -114,6 +115,9 @@ impl SimBucket {
     pub(crate) fn configure(&self, server: &mut ServerConfig) {
         server.remote = Some(self.config(SERVER_TASK_INTERVAL_MS));
         server.encryption = self.keys.borrow().clone();
+        // The checks expect the objects of deleted topics to be gone by the end of a history.
+        let grace = server.broker.entry(DELETION_GRACE_CONFIG.to_owned());
+        grace.or_insert_with(|| (10 * SERVER_TASK_INTERVAL_MS).to_string());
     }
 
     /// Starts a fault. Errors replace earlier errors, and combine with a delay.

@@ -5,6 +5,7 @@ use std::ops::{Deref, DerefMut};
 use std::rc::Rc;
 use std::time::Duration;
 
+use tailwater_metadata::DELETION_GRACE_CONFIG;
 use tailwater_partition::Partition;
 use tailwater_record::BatchBuilder;
 use tailwater_shards::Counter;
@@ -85,7 +86,9 @@ impl Tiered {
     pub(crate) fn new(spec: ClusterSpec, is_encrypted: bool) -> Self {
         crate::log_capture::start();
         let seed = std::env::var("SCENARIO_SEED").map_or(1, |seed| seed.parse().unwrap());
-        let spec = spec.with("log.retention.check.interval.ms", "100");
+        let mut spec = spec.with("log.retention.check.interval.ms", "100");
+        let grace = spec.broker.entry(DELETION_GRACE_CONFIG.to_owned());
+        grace.or_insert_with(|| "0".to_owned());
         let mut cluster = SimCluster::new(seed, spec);
         let bucket = SimBucket::new(is_encrypted);
         cluster.use_bucket(&bucket);

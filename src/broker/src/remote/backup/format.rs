@@ -29,6 +29,9 @@ const DIRECTORY: &str = "metadata";
 const FORMAT_VERSION: u8 = 1;
 /// The number of backups that pruning keeps.
 const KEPT_BACKUPS: usize = 5;
+/// The number that pruning keeps when the removal of a topic has finished. The last two backups
+/// have at most the topic's ID, whereas older ones may have its name and configuration.
+const KEPT_BACKUPS_AFTER_REMOVAL: usize = 2;
 /// The step in which the leader epoch bound rises, so that elections and restarts rarely need a new
 /// backup.
 const EPOCH_STEP: i32 = 1000;
@@ -156,23 +159,41 @@ pub(crate) struct BackupContents {
     pub(crate) records: Vec<Bytes>,
 }
 
+/// Returns the encoded record of a topic's pending remote deletion.
+fn deletion_record(id: Uuid) -> Bytes {
+    let is_pending = true;
+    MetadataRecord::SetRemoteDeletion { id, is_pending }.encode()
+}
+
+/// Compares the first two bytes of encoded records, which are their version and type.
+fn is_same_type(record: &Bytes, other: &Bytes) -> bool {
+    record.get(..2) == other.get(..2)
+}
+
 impl BackupContents {
     /// Returns whether the backup records the deletion of a topic whose objects may still be in the
     /// bucket.
     pub(crate) fn deletes(&self, topic: Uuid) -> bool {
         // Look for the deletion record itself, because a backup from before the topic's creation
         // omits the topic too.
-        let deletion = MetadataRecord::SetRemoteDeletion {
-            id: topic,
-            is_pending: true,
-        }
-        .encode();
+        self.has_deletion(&deletion_record(topic)) && !self.topics.contains_key(&topic)
+    }
 
-        // A binary search works because deletions are the last records, in sorted order. The first
-        // two bytes of a record are its version and its type.
-        let is_earlier = |record: &Bytes| !record.starts_with(&deletion[..2]) || *record < deletion;
+    /// Returns whether the backup has this encoded remote deletion. A binary search works because
+    /// deletions are the last records, in sorted order.
+    fn has_deletion(&self, deletion: &Bytes) -> bool {
+        let is_earlier = |record: &Bytes| !is_same_type(record, deletion) || record < deletion;
         let index = self.records.partition_point(is_earlier);
-        self.records.get(index) == Some(&deletion) && !self.topics.contains_key(&topic)
+        self.records.get(index) == Some(deletion)
+    }
+
+    /// Returns whether a remote deletion has finished since the backup with the contents `earlier`.
+    fn finishes_deletion_of(&self, earlier: &Self) -> bool {
+        let any_deletion = deletion_record(Uuid::nil());
+        let records = earlier.records.iter().rev();
+        records
+            .take_while(|record| is_same_type(record, &any_deletion))
+            .any(|deletion| !self.has_deletion(deletion))
     }
 
     /// Captures an image. Takes time in proportion to the number of partitions, so call it off the
@@ -205,6 +226,10 @@ impl BackupContents {
                 kind: manifest_kind(topic),
             };
             topics.insert(topic.id, entry);
+        }
+
+        for topic in image.restorable_topics() {
+            epoch_max = epoch_max.max(topic.leader_epoch_max);
         }
 
         // Round the bound up, leaving room for at least `EPOCH_STEP` further epochs. For example, a
@@ -276,11 +301,21 @@ impl MetadataBackup {
     }
 
     /// Creates the backup's object, and prunes old ones. Returns `false` if another backup has this
-    /// or a higher number.
-    pub(crate) async fn store(&self, bucket: &Bucket) -> Result<bool, RemoteError> {
+    /// or a higher number. `previous` is the newest backup so far.
+    pub(crate) async fn store(
+        &self,
+        bucket: &Bucket,
+        previous: Option<&Self>,
+    ) -> Result<bool, RemoteError> {
         let backup = self.clone();
         let name = object_name(self.number);
-        let bytes = spawn_blocking(move || backup.encode()).await;
+        let earlier = previous.map(|previous| Arc::clone(&previous.contents));
+        let (bytes, ends_removal) = spawn_blocking(move || {
+            let ends_removal =
+                earlier.is_some_and(|earlier| backup.contents.finishes_deletion_of(&earlier));
+            (backup.encode(), ends_removal)
+        })
+        .await;
 
         match bucket
             .put_cluster_object(&name, bytes, PutMode::Create)
@@ -294,7 +329,12 @@ impl MetadataBackup {
         // Prune old backups, and check that this backup is the newest. A writer that is far behind
         // may pick a number that has been pruned already, and its put then succeeds too.
         let numbers = list_numbers(bucket).await?;
-        for old in numbers.iter().rev().skip(KEPT_BACKUPS) {
+        let kept = if ends_removal {
+            KEPT_BACKUPS_AFTER_REMOVAL
+        } else {
+            KEPT_BACKUPS
+        };
+        for old in numbers.iter().rev().skip(kept) {
             bucket.delete_cluster_object(&object_name(*old)).await?;
         }
         Ok(numbers.last() == Some(&self.number))

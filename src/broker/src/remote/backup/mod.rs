@@ -25,7 +25,8 @@
 //! - A backup never replaces a backup of a later metadata version or generation.
 //! - A partition's manifest is written only after a backup names the partition and bounds its
 //!   leader epoch, so every completed upload can be restored.
-//! - A topic's objects are deleted only after a backup omits the topic.
+//! - A topic's objects are deleted only after a backup has the topic neither as live nor as
+//!   restorable.
 //! - A cluster with diskless topics does not start over in an empty bucket.
 
 pub(crate) mod format;
@@ -465,7 +466,7 @@ impl BackupTask {
         // still have created the backup. This node must find that out, because the backup is then
         // the newest, even if the metadata has changed back since.
         let next_refresh = std::mem::replace(&mut self.next_refresh, now());
-        if backup.store(bucket).await? {
+        if backup.store(bucket, self.latest.as_ref()).await? {
             self.set_latest(Some(backup)).await;
             self.record_use_of_bucket().await?;
             self.next_refresh = next_refresh;

@@ -2,6 +2,7 @@
 
 pub(crate) mod backups;
 mod clusters;
+mod deleted_topics;
 mod disk_snapshots;
 mod empty_disks;
 mod journals;
@@ -45,6 +46,7 @@ fn restore_config(tiered: &Tiered, node_id: i32) -> RestoreConfig {
         node_id,
         cluster_id: None,
         topic: None,
+        topic_id: None,
         is_cluster: false,
         accepts_journal_loss: false,
         is_dry_run: false,

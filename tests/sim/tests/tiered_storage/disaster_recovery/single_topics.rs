@@ -13,7 +13,7 @@ fn read_backup(
 ) -> Result<(Vec<(i64, String)>, usize), RestoreError> {
     let config = tiered.bucket.config(50);
     tiered.run(async move |_| {
-        let backup = TopicBackup::open(config, None, topic).await?;
+        let backup = TopicBackup::open(config, None, topic, None).await?;
         let mut records = Vec::new();
         let open = backup
             .read_committed(&mut |found| {
