@@ -524,7 +524,11 @@ impl<R: Runtime> Client<R> {
                 if expected_id.is_some() && result.error_code == UNKNOWN_TOPIC_ID {
                     return Ok(None);
                 }
-                Error::check(result.error_code, None, || {
+                let reason = (result.error_code == crate::ErrorCode::PolicyViolation.code()).then_some(
+                    "the topic is read-only, has deletion.protection, or its cleanup.policy is only \
+                     compact",
+                );
+                Error::check(result.error_code, reason, || {
                     format!("trimming {topic}-{partition}")
                 })
                 .map_err(|error| error.on_topic(Operation::Delete, topic))?;

@@ -30,6 +30,9 @@ pub struct RegisterBrokerRequest {
     /// The topics that may lack acknowledged records because an earlier incarnation served them
     /// with `write.caching`.
     pub cached_topics: BTreeSet<Uuid>,
+    /// The broker's static `min.insync.replicas`. Release 0.1.0 neither sends nor reads it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub static_min_isr: Option<i32>,
 }
 
 /// A broker's periodic report, which extends its session (KIP-631).

@@ -293,13 +293,13 @@ impl Broker {
     }
 
     /// Returns all configuration entries of a topic that was just created or validated.
-    pub fn created_topic_configs(&self, topic: &CreatedTopic) -> Vec<ConfigEntry> {
+    pub fn created_topic_configs(&self, name: &str, topic: &CreatedTopic) -> Vec<ConfigEntry> {
         let listing = Listing {
             names: None,
             synonyms: false,
             documentation: false,
         };
-        topic_entries(&self.inner.settings(), &topic.overrides, listing)
+        topic_entries(name, &self.inner.settings(), &topic.overrides, listing)
     }
 
     /// Changes configuration overrides. A resource that is repeated in the request gets one result.
@@ -383,7 +383,8 @@ impl Broker {
                 let topic = image
                     .topic(&resource.name)
                     .ok_or(MetadataError::UnknownTopicOrPartition)?;
-                let mut entries = topic_entries(image.settings(), &topic.overrides, listing);
+                let mut entries =
+                    topic_entries(&topic.name, image.settings(), &topic.overrides, listing);
                 // A topic that is mirrored from another cluster also names its source.
                 entries.extend(link::origin_entries(topic, listing));
                 Ok(entries)

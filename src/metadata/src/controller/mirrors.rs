@@ -129,7 +129,7 @@ impl Controller {
     }
 
     /// Deletes a mirror whose source topic was deleted, but only if its link has
-    /// `on.source.loss=follow`.
+    /// `on.source.loss=follow` and the mirror is not protected.
     fn delete_mirror(
         &mut self,
         id: Uuid,
@@ -139,7 +139,7 @@ impl Controller {
             return Ok(());
         };
         let link = self.state.image().link(topic.link().unwrap_or_default())?;
-        if link.follows_loss {
+        if link.follows_loss && !topic.config.is_protected {
             self.begin_remote_deletion(&topic, &Requester::Administrator, records)?;
             self.cancel_elections(&topic);
             self.write(MetadataRecord::DeleteTopic { id }, records);

@@ -155,7 +155,8 @@ impl LinkConfig {
 /// Returns whether a topic key describes how one cluster stores or places the topic. A link does
 /// not copy such a key, and it can be set on a mirror.
 pub fn is_local_config(name: &str) -> bool {
-    const PREFIXES: [&str; 7] = [
+    const PREFIXES: [&str; 8] = [
+        "deletion.",
         "follower.",
         "leader.",
         "link.",

@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 
 use super::Records;
 use crate::config::{
-    Alteration, BrokerScope, MIN_ISR_CONFIG, Overrides, PER_BROKER_CONFIGS, REPLICATED_MARKER,
-    REPLICATING_VOTERS_MIN,
+    Alteration, BrokerScope, CHOSEN_MIN_ISR_MARKER, MIN_ISR_CONFIG, Overrides, PER_BROKER_CONFIGS,
+    REPLICATED_MARKER, REPLICATING_VOTERS_MIN,
 };
 use crate::limits::{BROKER_CONFIGS, config_usage};
 use crate::{Controller, MetadataError, MetadataImage, MetadataRecord, NO_LEADER, Topic};
@@ -93,6 +93,21 @@ impl Controller {
             && let Some(value) = self.configured_min_isr(MIN_ISR_CONFIG)
         {
             values.insert(MIN_ISR_CONFIG.to_owned(), value);
+            self.write(MetadataRecord::SetBrokerValues { scope, values }, records);
+            self.apply_config_changes(&before, records);
+        }
+    }
+
+    /// Raises the cluster-wide `min.insync.replicas` to a registering broker's static value, unless
+    /// a client has chosen the current one. It never falls in this way, so one node with an old
+    /// file cannot weaken the cluster.
+    pub(super) fn raise_default_min_isr(&mut self, min_isr: i32, records: &mut Records) {
+        let before = self.state.image().clone();
+        let scope = BrokerScope::AllBrokers;
+        let mut values = before.settings().dynamic(scope).clone();
+        let current: i32 = before.settings().number(MIN_ISR_CONFIG);
+        if min_isr > current && !values.contains_key(CHOSEN_MIN_ISR_MARKER) {
+            values.insert(MIN_ISR_CONFIG.to_owned(), min_isr.to_string());
             self.write(MetadataRecord::SetBrokerValues { scope, values }, records);
             self.apply_config_changes(&before, records);
         }

@@ -84,6 +84,10 @@ impl Controller {
             )));
         }
 
+        if let Some(min_isr) = request.static_min_isr {
+            self.raise_default_min_isr(min_isr, records);
+        }
+
         let epoch = self.state.version().cast_signed();
         let registration = BrokerRegistration {
             identity: Arc::new(identity),

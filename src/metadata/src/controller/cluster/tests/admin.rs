@@ -397,6 +397,7 @@ fn standalone_controller_responds_like_single_broker() {
             identity: identity(2),
             may_have_lost_records: false,
             cached_topics: Default::default(),
+            static_min_isr: None,
         },
     )
     .unwrap_err();

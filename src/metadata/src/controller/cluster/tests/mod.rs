@@ -191,6 +191,7 @@ impl Cluster {
             identity,
             may_have_lost_records,
             cached_topics: Default::default(),
+            static_min_isr: None,
         })
     }
 
