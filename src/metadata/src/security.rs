@@ -46,6 +46,9 @@ pub struct Security {
     pub acls: Acls,
     /// The SCRAM credentials.
     pub credentials: Map<CredentialKey, Credential>,
+    /// The stored key with which each replaced credential was created. It is not persisted; see
+    /// [`Security::original_key`].
+    original_keys: Map<CredentialKey, Arc<[u8]>>,
     /// The delegation tokens, by ID.
     pub tokens: Map<Arc<str>, Arc<Token>>,
     /// The expiry as Unix time in ms and the ID of each token.
@@ -77,6 +80,7 @@ impl Default for Security {
         Self {
             acls: Acls::default(),
             credentials: Map::new_sync(),
+            original_keys: Map::new_sync(),
             tokens: Map::new_sync(),
             token_expiries: Set::new_sync(),
             quotas: QuotaTable::default(),
@@ -150,6 +154,13 @@ impl Security {
         Scram::ALL.into_iter().filter(has)
     }
 
+    /// Returns the stored key that a credential had when it was created, or loaded from a snapshot.
+    /// A password change keeps that key, whereas removing the user and adding it again does not.
+    pub fn original_key(&self, key: &CredentialKey) -> Option<&Arc<[u8]>> {
+        let current = self.credentials.get(key)?;
+        Some(self.original_keys.get(key).unwrap_or(&current.stored_key))
+    }
+
     /// Returns a hash of a principal's name that is the same on all nodes, and from which a client
     /// cannot learn the name.
     pub fn principal_hash(&self, principal: &str) -> u64 {
@@ -181,10 +192,14 @@ impl Security {
                         if self.shapes.len() < SHAPES_MAX && !self.shapes.contains(&shape) {
                             Arc::make_mut(&mut self.shapes).insert(shape);
                         }
+                        if let Some(original) = self.original_key(&key).cloned() {
+                            self.original_keys.insert_mut(key.clone(), original);
+                        }
                         self.credentials.insert_mut(key, credential.clone());
                     }
                     None => {
                         self.credentials.remove_mut(&key);
+                        self.original_keys.remove_mut(&key);
                     }
                 }
             }

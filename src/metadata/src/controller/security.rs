@@ -262,7 +262,37 @@ impl Controller {
         for (user, change) in decided {
             results.push((user, change.and_then(&mut accept)));
         }
+
+        // The tokens go first, so that a crash between two records cannot leave them behind.
+        let mut removals = self.token_removals(changes);
+        removals.append(changes);
+        *changes = removals;
         results
+    }
+
+    /// Returns the records that remove the delegation tokens of the users whose last credential
+    /// `changes` deletes. That includes the tokens that they requested for others, whose HMACs they
+    /// know.
+    fn token_removals(&self, changes: &[SecurityRecord]) -> Changes {
+        let security = self.security();
+        let mut removed_users = BTreeSet::new();
+        for change in changes {
+            if let SecurityRecord::SetCredential(user, _, None) = change
+                && security.mechanisms_of(user).count() == 1
+            {
+                removed_users.insert(format!("User:{user}"));
+            }
+        }
+        if removed_users.is_empty() {
+            return Vec::new();
+        }
+
+        let is_removed = |principal: &str| removed_users.contains(principal);
+        let tokens = security.tokens.values();
+        tokens
+            .filter(|token| is_removed(&token.owner) || is_removed(&token.requester))
+            .map(|token| SecurityRecord::RemoveToken(Arc::clone(&token.id)))
+            .collect()
     }
 
     /// Validates the deletion of a credential, and returns its record.
