@@ -6,6 +6,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
+use rustix::io::Errno;
+
 use super::fs_ops::{is_ext4_or_xfs, run_blocking};
 use super::probe;
 use crate::boot::Release;
@@ -18,7 +20,7 @@ const KERNEL_MIN: Release = Release::new(5, 17);
 const DIRTY_KIB_MAX: u64 = 64 << 10;
 
 /// Makes `files` durable with one sync of their whole file system. Returns `false` without syncing
-/// if that could be unsafe or slow. See [`crate::dir::try_sync_file_system`].
+/// if that is forbidden, unsafe or slow. See [`crate::dir::try_sync_file_system`].
 pub(crate) async fn try_sync(files: &[PathBuf]) -> io::Result<bool> {
     let files = files.to_vec();
     run_blocking(move || {
@@ -43,7 +45,11 @@ pub(crate) async fn try_sync(files: &[PathBuf]) -> io::Result<bool> {
             }
         }
 
-        rustix::fs::syncfs(&first)?;
+        match rustix::fs::syncfs(&first) {
+            // A seccomp profile has denied the call, so it has consumed no write error.
+            Err(Errno::PERM | Errno::NOSYS) => return Ok(false),
+            synced => synced?,
+        }
         // Without a journal, ext4 writes some metadata after the device flush that syncfs issues.
         first.sync_all()?;
         Ok(true)
