@@ -274,7 +274,7 @@ pub(crate) async fn require_empty(data_dir: &Path) -> Result<(), StorageError> {
     for entry in entries {
         // These directories are created before the root file is written, but stay empty until then.
         let harmless = match entry.name.as_str() {
-            NEW_NAME | LOCK_NAME | SECURE_DIR_NAME | "lost+found" => true,
+            NEW_NAME | LOCK_NAME | SECURE_DIR_NAME | "protection" | "lost+found" => true,
             "wal" | "checkpoint" | STAGING_DIR_NAME | CLUSTER_DIR_NAME if entry.is_dir => {
                 let subdirectory = data_dir.join(&entry.name);
                 let children = dir::list(&subdirectory).await;
