@@ -182,6 +182,10 @@ mutant! {
     /// Injected bug (recovery): an incomplete copy of a WAL batch in the staging buffer replaces
     /// the complete batch in the WAL.
     StagedPrefixReplacesBatch,
+    /// Injected bug (erasure): a recycled WAL file counts as empty, although it has old records.
+    WalResidueForgotten,
+    /// Injected bug (erasure): a staged batch is erased before it is written to the WAL.
+    UnwrittenBatchErased,
     /// Injected bug (recovery): a WAL entry's body is accepted without verifying its checksum.
     TornTailAccepted,
     /// Injected bug (recovery): durable data that has become corrupt is mistaken for an interrupted

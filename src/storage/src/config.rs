@@ -80,6 +80,9 @@ pub struct StorageConfig {
     pub relocate_below_bytes: u64,
     /// Interval between retention checks.
     pub retention_interval_ms: u64,
+    /// Time after a deletion for which appends may overwrite the deleted records in the WAL, before
+    /// the shard overwrites them with zeros. An idle shard waits about a sixth of this time.
+    pub erase_delay_ms: u64,
     /// Interval between checks for logs that need compaction.
     pub cleaner_interval_ms: u64,
     /// Rate at which each shard reads its segments in the background to find damage. 0 disables
@@ -129,6 +132,7 @@ impl StorageConfig {
             segment_flush_bytes: 1 << 20,
             relocate_below_bytes: 64 << 10,
             retention_interval_ms: 60_000,
+            erase_delay_ms: 60_000,
             cleaner_interval_ms: 15_000,
             scrub_bytes_per_s: 0,
             idle_noop_ms: 500,

@@ -44,6 +44,7 @@ mod dir_meta;
 mod disk_budget;
 mod disk_space;
 mod encryption;
+mod erasure;
 mod error;
 mod file_header;
 mod full_wal_log;

@@ -31,6 +31,7 @@ use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{sleep, timeout};
 
 use crate::checkpoint::checkpointer::checkpoint_with_retry;
+use crate::erasure::{ALL_OFFSETS, record_deletion};
 use crate::error::StorageError;
 use crate::ids::TopicPartition;
 use crate::log::{Log, LogCheckpoint};
@@ -144,6 +145,9 @@ impl Storage {
         shared.logs.borrow_mut().remove(&tp);
         log.set_dropped();
         shared.cache.forget(tp, None);
+
+        // This shard will not learn of later deletions, so its WAL must not keep the records.
+        record_deletion(shared, tp, ALL_OFFSETS);
         MovedLog {
             entry,
             leader_epoch: log.leader_epoch(),

@@ -35,6 +35,7 @@ use tailwater_shards::{dir, expiry_clock_ms, fatal, spawn, wall_clock_ms};
 use crate::checkpoint::checkpointer::checkpoint_with_retry;
 use crate::deletion::remove_directories;
 use crate::encryption::remove_topic_directory;
+use crate::erasure::{ALL_OFFSETS, record_deletion};
 use crate::error::StorageError;
 use crate::ids::{Timeline, TopicPartition};
 use crate::storage::StorageShard;
@@ -196,6 +197,7 @@ async fn complete(shared: &Rc<StorageShard>, round: &[TopicPartition]) -> Result
     // Close the cached file handles of all segments (`None`), and move the directories away.
     for tp in round {
         shared.cache.forget(*tp, None);
+        record_deletion(shared, *tp, ALL_OFFSETS);
     }
     let take_quarantine_request =
         |tp: &TopicPartition| shared.drops.to_quarantine.borrow_mut().remove(tp);

@@ -55,6 +55,7 @@ pub(crate) use self::previous::PreviousGenerations;
 use self::previous::{remove_previous_generations, retire_previous_generations};
 use crate::checkpoint::checkpointer::{CheckpointKind, checkpoint, covers_metadata};
 use crate::config::BLOCK;
+use crate::erasure;
 use crate::error::StorageError;
 use crate::ids::TopicPartition;
 use crate::log::{Log, ReadBack, WalExtent};
@@ -112,6 +113,7 @@ async fn flush_until_shutdown(shared: &Rc<StorageShard>) -> Result<(), StorageEr
         // Delete the segments that retention has released, and then deal with the WAL files that
         // previous generations have left.
         trim(shared).await?;
+        erasure::mark_deletions(shared).await;
         if shared.previous.is_needed.get() {
             Box::pin(retire_previous_generations(shared)).await?;
         }
@@ -126,12 +128,15 @@ async fn flush_until_shutdown(shared: &Rc<StorageShard>) -> Result<(), StorageEr
         }
 
         // Free one WAL file if the WAL is filling up or appends already wait for space (it is
-        // *starved*). Then check for other work again.
+        // *starved*), or if deleted records must be erased. Then check for other work again.
         let mut freed = false;
         if (shared.wal.used_percent() >= FREE_FROM_PERCENT || shared.wal.is_starved())
             && let Some(oldest) = shared.wal.oldest_file()
         {
-            freed = Box::pin(free_oldest_file(shared, &oldest)).await?;
+            let at_limit = AtRelocationLimit::CloseSegments;
+            freed = Box::pin(free_oldest_file(shared, &oldest, at_limit)).await?;
+        } else if shared.wal.is_erasure_due() && !shared.is_full() {
+            freed = Box::pin(turn_ring(shared)).await?;
         }
         if freed {
             // Let other tasks run between two files, unless the WAL is nearly full.
@@ -141,15 +146,15 @@ async fn flush_until_shutdown(shared: &Rc<StorageShard>) -> Result<(), StorageEr
             continue;
         }
 
-        // Nothing is due. While files of previous generations remain, ask to be woken by every WAL
-        // fsync, because retiring them may be waiting for one.
+        // Nothing can be done now. While files remain to be retired or erased, ask to be woken by
+        // every WAL fsync, because that work may be waiting for one.
         let has_previous_generations =
             shared.previous.is_needed.get() || shared.previous.is_removable.get();
         shared
             .wal
             .signals
             .flush_task_ignores_fsyncs
-            .set(!has_previous_generations);
+            .set(!has_previous_generations && !shared.wal.is_erasure_due());
         notified.await;
     }
     Ok(())
@@ -282,11 +287,23 @@ async fn trim(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
     Ok(())
 }
 
+/// Takes the next step towards freeing a WAL file that must be [erased](erasure). Returns whether
+/// a file was freed.
+async fn turn_ring(shared: &Rc<StorageShard>) -> Result<bool, StorageError> {
+    shared.wal.signals.flush_task_ignores_fsyncs.set(false);
+    let Some(oldest) = shared.wal.oldest_file() else {
+        shared.wal.close_current_file();
+        return Ok(false);
+    };
+    free_oldest_file(shared, &oldest, AtRelocationLimit::FlushBlocksAndStop).await
+}
+
 /// Frees the oldest WAL file by moving its live data and taking a checkpoint. Returns `false` if
 /// the file cannot be freed yet.
 async fn free_oldest_file(
     shared: &Rc<StorageShard>,
     oldest: &Rc<WalFile>,
+    at_limit: AtRelocationLimit,
 ) -> Result<bool, StorageError> {
     // The file's batches must be durable, with the segment writes that they describe. A standalone
     // broker also keeps its cluster metadata in the WAL, so the checkpoint must be able to store a
@@ -310,7 +327,6 @@ async fn free_oldest_file(
     };
     let is_oldest = |file: &WalFile| std::ptr::eq(file, Rc::as_ptr(oldest));
 
-    let at_limit = AtRelocationLimit::CloseSegments;
     Box::pin(move_out_live_data(shared, &logs, at_limit, is_oldest)).await?;
     if any_log_depends_on(&logs, is_oldest) {
         return Ok(false);
@@ -342,6 +358,9 @@ enum AtRelocationLimit {
     /// Leave the remaining logs for a later call, provided that this call has relocated something.
     /// Every call therefore makes progress.
     Stop,
+    /// Like `Stop`, but flush the whole blocks of small logs first. Erasure can recur every minute,
+    /// so it must neither relocate much each time nor create many small segments.
+    FlushBlocksAndStop,
 }
 
 /// Moves out the record batches that exist only in the WAL files matching `is_old`.
@@ -363,11 +382,12 @@ async fn move_out_live_data(
     };
 
     // Flush the logs of medium size in groups that share their fsyncs.
-    let closes_segments_above_bytes = match at_limit {
-        AtRelocationLimit::Stop => u64::MAX,
-        AtRelocationLimit::CloseSegments => relocate_bytes_max,
+    let small_bytes_max = if at_limit == AtRelocationLimit::Stop {
+        u64::MAX
+    } else {
+        relocate_bytes_max
     };
-    let group = logs_to_flush_together(shared, logs, closes_segments_above_bytes, &is_old);
+    let group = logs_to_flush_together(shared, logs, small_bytes_max, &is_old);
     Box::pin(group::flush_in_groups(shared, &group)).await?;
 
     // Flush the remaining large logs individually.
@@ -398,7 +418,7 @@ async fn move_out_live_data(
         if relocated_bytes >= relocate_bytes_max {
             // Stop only after some progress. With a relocation limit of zero, the log would
             // otherwise be skipped forever.
-            if at_limit == AtRelocationLimit::Stop && relocated_bytes > 0 {
+            if at_limit != AtRelocationLimit::CloseSegments && relocated_bytes > 0 {
                 break;
             }
             log.close_active();
@@ -455,7 +475,7 @@ async fn close_and_flush_together(
 /// justify an fsync each.
 ///
 /// Logs that are small enough to be relocated are included only if relocating them all would exceed
-/// `relocate_bytes_max`, which would close their segments.
+/// `relocate_bytes_max`.
 fn logs_to_flush_together<'a>(
     shared: &StorageShard,
     logs: &'a [Log],

@@ -30,6 +30,7 @@ use crate::compaction::Cleaner;
 use crate::config::{LogConfig, StorageConfig};
 use crate::disk_budget::DiskBudget;
 use crate::encryption::Keyring;
+use crate::erasure::{ALL_OFFSETS, Erasure, record_deletion};
 use crate::error::StorageError;
 use crate::ids::{Generation, Timeline, TopicPartition};
 use crate::log::scrub::Suspects;
@@ -91,6 +92,7 @@ pub(crate) struct StorageShard {
     /// The progress in freeing the files of previous generations.
     pub(crate) previous: PreviousGenerations,
     pub(crate) drops: ReplicaDrops,
+    pub(crate) erasure: Erasure,
     /// The data directory's root file. Only shard 0 has it.
     pub(crate) root: Option<Box<RootFile>>,
     /// One permit per concurrent segment flush.
@@ -374,6 +376,7 @@ impl Storage {
             checkpoints: Checkpointer::new(checkpoints, recovered.seals),
             previous: PreviousGenerations::new(recovered.handoff),
             drops: ReplicaDrops::new(recovered.new_log_timeline),
+            erasure: Erasure::default(),
             root: root.map(|root| Box::new(RootFile::new(root, recovered.discarded))),
             flush_permits: Semaphore::new(CONCURRENT_FLUSHES_MAX as u64),
             is_flushing_for_move: Cell::new(false),
@@ -416,6 +419,7 @@ impl Storage {
         tasks.push(spawn("disk-watch", crate::background::watch_disk(shared())));
         tasks.push(spawn("scrub", crate::log::scrub::run(shared())));
         self.shared.drops.dispose(remove);
+        crate::segment::spares::cut_recovered_files(&self.shared);
     }
 
     /// Opens a partition's log, recovered or new. A new log has no files until its first segment
@@ -494,6 +498,7 @@ impl Storage {
         drop(writing);
         let cleaning = self.shared.cleaner.writing.acquire(1).await;
         drop(cleaning);
+        record_deletion(&self.shared, tp, ALL_OFFSETS);
 
         // Close the cached file handles of all segments (`None`), and delete the files.
         self.shared.cache.forget(tp, None);

@@ -39,9 +39,10 @@ const REPLY_BYTES: u64 = 1 << 20;
 /// The interval of the tiered storage tasks. A history lasts only about a second.
 pub(crate) const REMOTE_TASK_INTERVAL_MS: u64 = 4;
 
-const SETTINGS: [(&str, &str); 3] = [
+const SETTINGS: [(&str, &str); 4] = [
     ("group.initial.rebalance.delay.ms", "0"),
     ("offsets.topic.num.partitions", "3"),
+    ("remote.deletion.grace.ms", "100"),
     ("transaction.state.log.num.partitions", "3"),
 ];
 
@@ -65,6 +66,7 @@ fn storage_config(staging: Option<&str>, wal_in_flight_max: usize) -> StorageCon
         segment_flush_bytes: 8 << 10,
         relocate_below_bytes: 2 << 10,
         retention_interval_ms: 50,
+        erase_delay_ms: 60,
         cleaner_interval_ms: 5,
         idle_noop_ms: 20,
         ..StorageConfig::new(DATA)

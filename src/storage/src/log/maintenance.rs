@@ -30,6 +30,7 @@ use super::{
 };
 use crate::checkpoint::format::CheckpointRecord;
 use crate::config::{BLOCK, Compaction};
+use crate::erasure::record_deletion;
 use crate::error::StorageError;
 use crate::segment::{Segment, SegmentName};
 use crate::storage::StorageShard;
@@ -329,7 +330,26 @@ impl Log {
         // segment file may only have been waiting for the removed segments.
         inner.release_flushed();
         self.mark_changed();
+        self.erase_below(kept_from.min(offsets.end()));
         removed
+    }
+
+    /// Schedules the erasure of the WAL's copies of deleted records below `end_offset`.
+    pub(super) fn erase_below(&self, end_offset: i64) {
+        if let Ok(shared) = self.shared() {
+            record_deletion(&shared, self.inner.tp, end_offset);
+        }
+    }
+
+    /// Returns the segments that have data in their files, but are not complete.
+    pub(crate) fn partly_flushed_segments(&self) -> Vec<SegmentName> {
+        let segments = self.inner.segments.borrow();
+        let is_partial = |segment: &&Segment| segment.durable_len > 0 && !segment.is_complete();
+        segments
+            .iter()
+            .filter(is_partial)
+            .map(Segment::name)
+            .collect()
     }
 }
 
@@ -492,6 +512,7 @@ impl Log {
         if !mutant::is_injected(Mutant::ActiveSegmentCleaned) {
             assert_eq!(unflushed, 0, "only fully flushed segments are compacted");
         }
+        self.erase_below(replaced.end);
         inner.txn_index.remove_compacted(replaced);
         inner.cleaner.mark_compacted();
         self.mark_changed();

@@ -208,6 +208,11 @@ impl Log {
         let mut tail = Tail::default();
         let mut unflushed = 0;
         let cleaner = CleanerState::new(recovered.cleaned_upto, recovered.has_gaps);
+
+        // A crash may have kept the file of a segment that retention had removed from the log.
+        if recovered.log_start > 0 {
+            cleaner.expect_orphans();
+        }
         for extent in recovered.extents {
             let extent = extent.into_extent(old);
 
@@ -217,7 +222,6 @@ impl Log {
                 cleaner.expect_orphans();
             }
             unflushed += extent.wal_bytes();
-            extent.location.file.record_entry_of(tp);
             tail.push(extent);
         }
 

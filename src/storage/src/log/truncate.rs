@@ -33,6 +33,7 @@ use tailwater_shards::spawn;
 use super::{AbortedTransaction, CleanSource, Log, ObsoleteSegment, Tail};
 use crate::checkpoint::checkpointer::checkpoint_with_retry;
 use crate::compaction::{self, CleanerError, CopiedPrefix};
+use crate::erasure::ALL_OFFSETS;
 use crate::error::{ReadError, StorageError};
 use crate::ids::Timeline;
 use crate::segment::writer::{flush_segments, remove_segment, shrink_segment};
@@ -200,6 +201,7 @@ impl Log {
 
         // Truncate the log in memory. It rejects other changes from here on.
         self.inner.health.begin_truncation();
+        let end_before = self.inner.offsets.end();
         let truncated = if self.can_shorten(&shared, target) {
             Box::pin(self.shorten(&shared, target)).await
         } else {
@@ -214,6 +216,11 @@ impl Log {
         self.mark_changed();
         let offset = self.inner.offsets.end();
         on_truncated(offset);
+
+        // Many truncations remove only a leader epoch without records.
+        if offset != end_before || matches!(target, Target::EmptyAt(_)) {
+            self.erase_below(ALL_OFFSETS);
+        }
 
         // Make the truncation durable with a checkpoint.
         if !mutant::is_injected(Mutant::TruncationNotCheckpointed) {

@@ -15,7 +15,9 @@
 //!
 //! A spare returns only to its own log, and is deleted after a minute, when the disk gets short of
 //! space, or at the next startup. The unused part of a reused file is cut off when the disk gets
-//! short of space, or when its log has not used the bypass for a minute.
+//! short of space, when its log has not used the bypass for a minute, at the next startup, and in
+//! any case after [`EXPIRED_RECORDS_LIFETIME`]. A cut delays the log's appends, so only a file that
+//! took less than a minute to fill becomes a spare.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -42,6 +44,10 @@ pub(crate) const SPARE_DIRECTORY: &str = "spare";
 /// deleted segment's file for the same time (`file.delete.delay.ms`).
 const SPARE_LIFETIME: Duration = Duration::from_secs(60);
 
+/// The longest time for which a file keeps expired records: as a spare, and then until its new
+/// segment has overwritten them.
+const EXPIRED_RECORDS_LIFETIME: Duration = Duration::from_secs(150);
+
 /// Maximum number of a shard's spares. Further files are deleted at once.
 const SPARES_MAX: usize = 64;
 
@@ -54,6 +60,8 @@ struct ReusedFile {
     name: SegmentName,
     /// The file is at least this long, and that length is durable.
     size: u64,
+    /// When the file became a spare.
+    kept_at: Instant,
 }
 
 struct Spare {
@@ -93,7 +101,9 @@ impl SpareFiles {
         let has_room = self.spares.borrow().len() < SPARES_MAX
             && self.is_affordable(shared, segment.len)
             && shared.config.in_memory_bytes.is_none();
-        if !is_reusable || !is_busy(log) || !has_room {
+        let fill_ms = segment.modified_ms.abs_diff(segment.created_ms);
+        let fills_quickly = Duration::from_millis(fill_ms) < SPARE_LIFETIME;
+        if !is_reusable || !is_busy(log) || !fills_quickly || !has_room {
             return;
         }
 
@@ -137,11 +147,13 @@ impl SpareFiles {
         let synced = dir::sync(&directory).await;
         synced.map_err(StorageError::unsynced(&directory))?;
 
-        let size = spare.size;
-        self.reused
-            .borrow_mut()
-            .insert(tp, ReusedFile { name, size });
-        Ok(Some(size))
+        let reused = ReusedFile {
+            name,
+            size: spare.size,
+            kept_at: spare.kept_at,
+        };
+        self.reused.borrow_mut().insert(tp, reused);
+        Ok(Some(reused.size))
     }
 
     /// Returns the size of a segment's file, if it was a spare and still has that size. After a
@@ -172,7 +184,8 @@ impl SpareFiles {
             let Some(log) = logs.get(tp) else {
                 return false;
             };
-            if is_busy(log) && self.is_affordable(shared, reused.size) {
+            let is_recent = now() - reused.kept_at < EXPIRED_RECORDS_LIFETIME;
+            if is_recent && is_busy(log) && self.is_affordable(shared, reused.size) {
                 return true;
             }
             let cutting = cut_unused_space(Rc::clone(shared), log.clone(), reused.name);
@@ -193,6 +206,32 @@ impl SpareFiles {
 fn is_busy(log: &Log) -> bool {
     let is_recent = |bypassed_at| now() - bypassed_at < SPARE_LIFETIME;
     log.last_bypassed_at().is_some_and(is_recent)
+}
+
+/// Cuts the recovered segments that may be in reused files, in the background. After a crash, those
+/// files still end in expired records.
+pub(crate) fn cut_recovered_files(shared: &Rc<StorageShard>) {
+    let mut segments = Vec::new();
+    for log in shared.logs.borrow().values() {
+        if log.local_log_start() > 0 {
+            let names = log.partly_flushed_segments().into_iter();
+            segments.extend(names.map(|name| (log.clone(), name)));
+        }
+    }
+    if segments.is_empty() {
+        return;
+    }
+
+    let shared = Rc::clone(shared);
+    let cutting = async move {
+        for (log, name) in segments {
+            if shared.stopping.get() {
+                return;
+            }
+            cut_unused_space(Rc::clone(&shared), log, name).await;
+        }
+    };
+    spawn("remove-spares", cutting).detach();
 }
 
 /// Cuts a reused file to the durable length of its segment.

@@ -6,12 +6,12 @@
 //! The header gives the LSN of the block that follows it, and LSNs grow with the file position from
 //! there. A new file is zero-filled before use, so that a WAL write never has to allocate blocks.
 //! Zero-filling is a paced background write, and a `WriteDemand` says how fast it must proceed. A
-//! freed file is recycled by [writing a new header](WalFile::write_header) only.
+//! freed file is recycled by [writing a new header](WalFile::write_header) only, unless it has
+//! deleted records to [erase](WalFile::erase).
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -25,6 +25,7 @@ use tailwater_shards::{
 };
 use uuid::Uuid;
 
+use super::contents::FileContents;
 use crate::config::BLOCK;
 use crate::error::StorageError;
 use crate::file_header::{FileHeader, FileKind};
@@ -130,8 +131,7 @@ pub(crate) struct WalFile {
     file: RefCell<Option<File>>,
     /// The handle for DSYNC writes, if the file is being written and its device suits them.
     dsync: RefCell<Option<DsyncFile>>,
-    /// The logs with entries in this file.
-    logs: RefCell<BTreeSet<TopicPartition>>,
+    pub(super) contents: RefCell<FileContents>,
     /// All metadata entries in this file have numbers below this.
     pub(crate) metadata_end: Cell<u64>,
     /// Cache of the most recently read blocks, used only for the read-only files of previous
@@ -226,7 +226,7 @@ impl WalFile {
             dsync: RefCell::new(open_dsync_if_faster(&file, &path).await),
             file: RefCell::new(Some(file)),
             path,
-            logs: RefCell::default(),
+            contents: RefCell::default(),
             metadata_end: Cell::new(0),
             window: None,
         });
@@ -329,10 +329,25 @@ impl WalFile {
             synced: Cell::new(0),
             file: RefCell::new(None),
             dsync: RefCell::new(None),
-            logs: RefCell::default(),
+            contents: RefCell::default(),
             metadata_end: Cell::new(0),
             window: Some(RefCell::default()),
         })
+    }
+
+    /// Durably overwrites a range of a freed file with zeros. The old header must still be in
+    /// place, so that recovery ignores whatever a crash leaves of the range.
+    pub(super) async fn erase(
+        &self,
+        range: Range<u64>,
+        demand: &dyn Fn(u64) -> WriteDemand,
+    ) -> Result<(), StorageError> {
+        let file = self.handle();
+        fill_with_zeros(&file, range, demand)
+            .await
+            .map_err(StorageError::io("cannot zero-fill", &self.path))?;
+        let synced = file.sync(IoClass::Maintenance).await;
+        synced.map_err(StorageError::io("cannot sync", &self.path))
     }
 
     /// Durably assigns the file a new start LSN. Stale batches in it become invalid, because their
@@ -358,7 +373,6 @@ impl WalFile {
         written.map_err(StorageError::io("cannot write the header of", &self.path))?;
 
         self.start_lsn.set(start_lsn);
-        self.logs.borrow_mut().clear();
         self.metadata_end.set(0);
         Ok(())
     }
@@ -384,14 +398,14 @@ impl WalFile {
         self.start_lsn.get() + position - BLOCK
     }
 
-    /// Records that the log has an entry in this file.
-    pub(crate) fn record_entry_of(&self, tp: TopicPartition) {
-        self.logs.borrow_mut().insert(tp);
+    /// Records that the log has an entry in this file. See [`FileContents::add`].
+    pub(super) fn record_entry_of(&self, tp: TopicPartition, first_offset: i64) {
+        self.contents.borrow_mut().add(tp, first_offset);
     }
 
     /// Returns the logs with entries in this file, sorted by ID.
     pub(crate) fn logs_with_entries(&self) -> Vec<TopicPartition> {
-        self.logs.borrow().iter().copied().collect()
+        self.contents.borrow().logs()
     }
 
     /// Reads `len` bytes at `position`, neither of which need be aligned.

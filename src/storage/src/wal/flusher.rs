@@ -33,6 +33,7 @@ use super::batch::{
     build_relocation_batch,
 };
 use super::cache::{BatchMemory, CachedExtent, CachedExtents};
+use super::contents::NO_RECORDS;
 use super::end_marker::LogEndEntry;
 use super::format::{BatchLink, EntryKind};
 use super::listener::{WalExtent, WalPosition};
@@ -449,7 +450,8 @@ impl Wal {
         let built = build_relocation_batch(&mut plan, &items, self.chain_at(&placement));
         let memory = self.tail_cache.borrow_mut().memory_of(&plan, &built);
         let to_extent = |(item, entry): (Relocation, &super::batch::PlannedEntry)| {
-            placement.file.record_entry_of(item.log.topic_partition());
+            let tp = item.log.topic_partition();
+            placement.file.record_entry_of(tp, item.span.base);
             RelocatedExtent {
                 item,
                 position: placement.position + u64::from(entry.header.body_offset),
@@ -473,11 +475,12 @@ impl Wal {
 
     /// Returns whether an idle WAL needs a no-op batch. It does if no header records yet that the
     /// last real batch is durable, how far the real batches are confirmed, or that the latest
-    /// checkpoint is durable.
+    /// checkpoint is durable. It also needs one to leave a closed file.
     fn needs_noop(&self, chain: &ChainState) -> bool {
         chain.last_end_lsn > chain.recorded_durable_lsn
             || chain.last_end_lsn.min(self.confirmed_lsn()) > chain.recorded_confirmed_lsn
             || chain.recorded_checkpoint < self.checkpoint.get()
+            || self.ring.borrow().is_current_closed()
     }
 
     /// Builds an empty batch whose `durable_lsn` proves that the previous batch was durable.
@@ -543,10 +546,10 @@ impl Wal {
         for entry in &plan.entries {
             let Some(log) = &entry.log else { continue };
             let header = &entry.header;
-            placement.file.record_entry_of(header.tp);
 
             // A mark, such as a new log start offset, has no records to place.
             if !header.kind.is_extent() {
+                placement.file.record_entry_of(header.tp, NO_RECORDS);
                 log_updates.push(LogUpdate {
                     log: log.clone(),
                     end: None,
@@ -557,6 +560,7 @@ impl Wal {
                 continue;
             }
 
+            placement.file.record_entry_of(header.tp, header.base);
             let mut extent = WalExtent {
                 span: LogSpan::of(header),
                 len: header.body_len,

@@ -29,7 +29,9 @@
 mod append_group;
 pub(crate) mod batch;
 mod cache;
+mod contents;
 pub(crate) mod end_marker;
+mod erasure;
 pub(crate) mod external;
 pub(crate) mod file;
 mod flusher;
@@ -167,7 +169,7 @@ pub(crate) struct WalSignals {
     /// free file listen for this.
     starving: Notify,
     /// Whether the segment flush task need not be woken each time a batch becomes durable. The task
-    /// does need that while it retires the files of previous generations.
+    /// does need that while it retires the files of previous generations, or erases files.
     pub(crate) flush_task_ignores_fsyncs: Cell<bool>,
 }
 
@@ -575,10 +577,13 @@ impl Wal {
         }
     }
 
-    /// Returns whether all batches in `file` are durable. If not, starts an fsync of write-cached
-    /// data.
-    pub(crate) fn is_durable_else_request_fsync(&self, file: &Rc<WalFile>) -> bool {
-        let is_durable = self.progress.borrow().is_all_durable_in(file);
+    /// Returns whether all batches in `file` are durable, and so is the batch after them. If not,
+    /// starts an fsync of write-cached data.
+    ///
+    /// Recovery takes a staged batch only if its predecessor is present, so that next batch must
+    /// not depend on the staging buffer when `file` is erased.
+    pub(crate) fn is_durable_else_request_fsync(&self, file: &WalFile) -> bool {
+        let is_durable = self.durable_lsn() > file.end_lsn();
         if !is_durable {
             self.request_fsync_of_all();
         }

@@ -74,6 +74,9 @@ impl Wal {
             // Let the WAL use the new file, and look for the next request.
             self.signals.flusher_work.notify_one();
             self.signals.preallocate.notify_one();
+            if self.is_erasure_due() {
+                self.signals.needs_segment_flush.notify_one();
+            }
         }
     }
 
@@ -100,6 +103,10 @@ impl Wal {
         if self.is_starved() || self.stopping.get() {
             return WriteDemand::URGENT;
         }
+        // A freed file is being erased, and the appends do not need it next.
+        if self.ring.borrow().has_ready_file() {
+            return WriteDemand::for_backlog(0, u64::MAX);
+        }
         // The first WAL file is small, and many clients may reconnect at once after startup.
         if self.ring.borrow().is_in_first_file() {
             return WriteDemand::AT_STARTUP;
@@ -114,9 +121,20 @@ impl Wal {
 
     /// Carries out one of the ring's requests.
     async fn prepare_file(&self, next: Prepare) -> Result<(), StorageError> {
+        let began = now();
+        let room_at_start = self.ring.borrow().append_bytes_left_in_current();
+        let demand = |left| self.fill_demand(left, began, room_at_start);
+
         let file = match next {
             Prepare::Nothing => return Ok(()),
-            Prepare::Recycle { file, start_lsn } => {
+            Prepare::Recycle {
+                file,
+                erased,
+                start_lsn,
+            } => {
+                if !erased.is_empty() {
+                    file.erase(erased, &demand).await?;
+                }
                 file.write_header(self.cluster_id, start_lsn).await?;
                 file
             }
@@ -130,9 +148,6 @@ impl Wal {
                     shard: self.shard,
                     seq,
                 };
-                let began = now();
-                let room_at_start = self.ring.borrow().append_bytes_left_in_current();
-                let demand = |left| self.fill_demand(left, began, room_at_start);
                 WalFile::create(
                     &self.dir,
                     name,

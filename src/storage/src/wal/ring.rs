@@ -25,12 +25,15 @@
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::rc::Rc;
 
 use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{Instant, now};
 
 use super::file::WalFile;
 use crate::config::{BLOCK, StorageConfig, WAL_FILES_MIN};
+use crate::ids::TopicPartition;
 
 /// WAL usage, as a percentage of the space available to appends, at which files start being freed.
 pub(crate) const FREE_FROM_PERCENT: u64 = 50;
@@ -76,8 +79,17 @@ pub(crate) struct Ring {
     ready: VecDeque<Rc<WalFile>>,
     /// Files whose data is obsolete, and that await a new header.
     freed: Vec<Rc<WalFile>>,
+    /// The freed file that is being recycled.
+    recycling: Option<Rc<WalFile>>,
     /// The position of the next batch in the current file.
     position: u64,
+    /// Whether the current file takes no more batches, so that it can be [erased](crate::erasure).
+    is_current_closed: bool,
+    /// Whether the oldest file was closed early. It will soon be the next ready file, so the ring
+    /// need not grow.
+    expects_freed_file: bool,
+    /// The time up to which the deadlines of deleted records are due.
+    erasure_horizon: Instant,
     /// The size of every file except the generation's first.
     pub(crate) file_bytes: u64,
     /// The total size of all files, including one that is being created.
@@ -97,9 +109,10 @@ pub(crate) struct Ring {
 
 /// The next action of the task that prepares WAL files.
 pub(crate) enum Prepare {
-    /// Rewrite the header of a freed file.
+    /// Zero the range `erased` of a freed file, and rewrite its header.
     Recycle {
         file: Rc<WalFile>,
+        erased: Range<u64>,
         start_lsn: u64,
     },
     /// Create a new file.
@@ -130,7 +143,11 @@ impl Ring {
     pub(crate) fn new(config: &StorageConfig, first: Rc<WalFile>) -> Self {
         let file_bytes = config.wal_ring_file_bytes();
         Self {
+            recycling: None,
             position: BLOCK,
+            is_current_closed: false,
+            expects_freed_file: false,
+            erasure_horizon: now(),
             file_bytes,
             bytes: first.bytes,
             bytes_max: config
@@ -180,7 +197,7 @@ impl Ring {
 
     /// Returns whether `len` bytes fit in the current file.
     pub(crate) fn fits_current(&self, len: u64) -> bool {
-        self.position + len <= self.current().bytes
+        !self.is_current_closed && self.position + len <= self.current().bytes
     }
 
     /// Returns whether `len` bytes fit in the current file but reach into the part that is not
@@ -199,12 +216,15 @@ impl Ring {
         // Move on to the next ready file if necessary.
         if !self.fits_current(len) {
             if self.ready.front().is_none_or(|next| next.capacity() < len) {
+                self.expects_freed_file = false;
                 return None;
             }
             let next = self
                 .ready
                 .pop_front()
                 .expect("front element was just checked");
+            self.current().contents.borrow_mut().finish(self.position);
+            self.expects_freed_file = std::mem::take(&mut self.is_current_closed);
             self.in_use.push_back(next);
             self.position = BLOCK;
         }
@@ -290,6 +310,16 @@ impl Ring {
         disk_has_room && self.bytes + self.file_bytes <= self.bytes_max
     }
 
+    /// Returns whether a file should be created now.
+    fn needs_new_file(&self) -> bool {
+        let can_wait = self.expects_freed_file && self.position <= BLOCK + self.file_bytes / 8;
+        self.ready.is_empty() && self.can_grow() && !can_wait
+    }
+
+    pub(crate) fn has_ready_file(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
     /// Returns the bytes in use, counting whole files and the used part of the current one.
     fn used_bytes(&self) -> u64 {
         let in_use: u64 = self.in_use.iter().map(|file| file.bytes).sum();
@@ -344,6 +374,7 @@ impl Ring {
         assert!(self.in_use.len() > 1, "the current file is never freed");
         let file = self.in_use.pop_front().expect("length was asserted above");
         self.freed.push(file);
+        self.expects_freed_file = false;
     }
 
     pub(crate) fn set_growth_stopped(&mut self, stopped: bool) {
@@ -367,8 +398,7 @@ impl Ring {
 
     /// Returns whether [`Self::prepare`] has work to do.
     pub(crate) fn needs_preallocation(&self) -> bool {
-        let grows = self.ready.is_empty() && self.can_grow();
-        !self.preparing && (grows || !self.freed.is_empty())
+        !self.preparing && (self.needs_new_file() || !self.freed.is_empty())
     }
 
     /// Returns the next action needed to keep one file ready and to recycle freed files promptly,
@@ -392,13 +422,16 @@ impl Ring {
 
         if let Some(file) = self.freed.pop() {
             self.preparing = true;
+            self.recycling = Some(Rc::clone(&file));
+            let erased = file.contents.borrow_mut().recycle(self.erasure_horizon);
             return Prepare::Recycle {
                 file,
+                erased,
                 start_lsn: self.next_start_lsn,
             };
         }
 
-        if self.ready.is_empty() && self.can_grow() {
+        if self.needs_new_file() {
             self.preparing = true;
             self.bytes += self.file_bytes;
             self.next_seq += 1;
@@ -420,6 +453,7 @@ impl Ring {
         );
         self.next_start_lsn = file.end_lsn();
         self.preparing = false;
+        self.recycling = None;
         self.ready.push_back(file);
     }
 
@@ -439,5 +473,48 @@ impl Ring {
 
     pub(crate) fn files(&self) -> impl Iterator<Item = &Rc<WalFile>> {
         self.in_use.iter().chain(&self.ready).chain(&self.freed)
+    }
+}
+
+/// The [erasure](crate::erasure) of deleted records.
+impl Ring {
+    /// Marks the files that have records of `tp` below `end_offset`.
+    pub(crate) fn mark_deleted(&self, tp: TopicPartition, end_offset: i64, deadline: Instant) {
+        for file in self.files().chain(&self.recycling) {
+            let mut contents = file.contents.borrow_mut();
+            contents.mark_deleted(tp, end_offset, deadline);
+        }
+    }
+
+    pub(crate) fn has_deleted_records(&self) -> bool {
+        let mut files = self.files().chain(&self.recycling);
+        files.any(|file| file.contents.borrow().has_deleted_records())
+    }
+
+    pub(crate) fn advance_erasure_horizon(&mut self, horizon: Instant) {
+        self.erasure_horizon = self.erasure_horizon.max(horizon);
+    }
+
+    /// Returns whether a file that is not freed yet is due. A ready file may become current at any
+    /// moment, so it too is erased only after it has been used and freed.
+    pub(crate) fn is_erasure_due(&self) -> bool {
+        let mut files = self.in_use.iter().chain(&self.ready);
+        files.any(|file| file.contents.borrow().is_due(self.erasure_horizon))
+    }
+
+    /// Closes the current file, if it is the only one in use and appends can continue in another.
+    /// Returns whether this call has closed it.
+    pub(crate) fn close_current(&mut self) -> bool {
+        // Without growth, the reserve may block appends while two files are in use.
+        let can_move_on = self.in_use.len() == 1 && self.has_ready_file() && !self.growth_stopped;
+        if !can_move_on || self.is_current_closed {
+            return false;
+        }
+        self.is_current_closed = true;
+        true
+    }
+
+    pub(crate) fn is_current_closed(&self) -> bool {
+        self.is_current_closed
     }
 }

@@ -31,6 +31,7 @@
 //!
 //! The `mutant::` calls inject deliberate bugs, which only the simulator's self-test enables.
 
+use std::cell::Cell;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -38,7 +39,7 @@ use std::path::{Path, PathBuf};
 use tailwater_codec::disk::{Reader, Writer};
 use tailwater_encryption::FileCipher;
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{BLOCK_BYTES, StagingMemory, staging};
+use tailwater_shards::{BLOCK_BYTES, Instant, StagingMemory, staging};
 use uuid::Uuid;
 
 use super::file::usize_of;
@@ -121,6 +122,15 @@ const fn table_bytes(ring_bytes: usize) -> usize {
     ring_bytes / BLOCK_BYTES * WORD_BYTES
 }
 
+/// What a block of the ring holds, for the [erasure](crate::erasure) of deleted records.
+#[derive(Clone, Copy, Default)]
+struct BlockState {
+    /// The LSN of the last batch that was copied to the block. `None` if the block is all zeros.
+    lsn: Option<u64>,
+    /// Whether the block may have deleted records.
+    is_marked: bool,
+}
+
 /// One shard's staging buffer.
 pub(crate) struct Staging {
     memory: StagingMemory,
@@ -130,6 +140,11 @@ pub(crate) struct Staging {
     path: PathBuf,
     /// The [`StagingLocation::id`].
     id: Uuid,
+    blocks: Vec<Cell<BlockState>>,
+    /// Whether a block was written since the last [`Self::mark_deleted`].
+    has_unmarked_blocks: Cell<bool>,
+    /// The time by which the marked blocks must be erased.
+    erasure_deadline: Cell<Option<Instant>>,
 }
 
 impl Staging {
@@ -147,6 +162,9 @@ impl Staging {
                 ring_bytes: bytes,
                 path,
                 id: location.id,
+                blocks: vec![Cell::default(); bytes / BLOCK_BYTES],
+                has_unmarked_blocks: Cell::new(false),
+                erasure_deadline: Cell::new(None),
             }),
             Err(error) => {
                 tracing::warn!(
@@ -179,7 +197,10 @@ impl Staging {
         // around, and only then mark its start.
         let at = usize_of(lsn % self.ring_bytes as u64);
         for covered in (0..wal_batch.len()).step_by(BLOCK_BYTES) {
-            self.set_table_word((at + covered) % self.ring_bytes, NONE);
+            let position = (at + covered) % self.ring_bytes;
+            self.set_table_word(position, NONE);
+            self.blocks[position / BLOCK_BYTES].take();
+            self.record_copy(position, lsn);
         }
         let (first, wrapped) = wal_batch.split_at(wal_batch.len().min(self.ring_bytes - at));
         self.write_blocks(at, first);
@@ -209,12 +230,63 @@ impl Staging {
             if from == block_start {
                 self.set_table_word(at, NONE);
             }
+            self.record_copy(at, lsn);
             self.write_block(at, &open_batch[block_start..block_end], from - block_start);
             from = block_end;
         }
 
         if staged_bytes == 0 {
             self.set_table_word(start, lsn | BEGINS_OPEN);
+        }
+    }
+
+    /// Records that the block at `position` has data of the batch at `lsn`. The block stays marked,
+    /// because an open batch may overwrite only a part of it.
+    fn record_copy(&self, position: usize, lsn: u64) {
+        self.blocks[position / BLOCK_BYTES].update(|state| BlockState {
+            lsn: Some(lsn),
+            ..state
+        });
+        self.has_unmarked_blocks.set(true);
+    }
+
+    /// Marks all blocks that have data. The ring does not know whose records they are.
+    pub(super) fn mark_deleted(&self, deadline: Instant) {
+        if !self.has_unmarked_blocks.take() {
+            return;
+        }
+        for block in &self.blocks {
+            block.update(|state| BlockState {
+                is_marked: state.lsn.is_some(),
+                ..state
+            });
+        }
+        self.erasure_deadline
+            .update(|earlier| earlier.or(Some(deadline)));
+    }
+
+    pub(super) fn erasure_deadline(&self) -> Option<Instant> {
+        self.erasure_deadline.get()
+    }
+
+    pub(super) fn block_count(&self) -> usize {
+        self.blocks.len()
+    }
+
+    /// Zeroes a block if it is marked, and its batch starts below `unwritten_lsn`.
+    pub(super) fn erase_block(&self, index: usize, unwritten_lsn: u64) {
+        let state = self.blocks[index].get();
+        if state.is_marked && state.lsn.is_some_and(|lsn| lsn < unwritten_lsn) {
+            self.set_table_word(index * BLOCK_BYTES, NONE);
+            self.memory.write(index * BLOCK_BYTES, &[0; BLOCK_BYTES]);
+            self.blocks[index].take();
+        }
+    }
+
+    /// Clears the deadline, unless a marked block is left.
+    pub(super) fn end_erasure(&self) {
+        if !self.blocks.iter().any(|block| block.get().is_marked) {
+            self.erasure_deadline.set(None);
         }
     }
 

@@ -41,6 +41,7 @@ pub fn small() -> StorageConfig {
         segment_flush_bytes: 24 << 10,
         relocate_below_bytes: 8 << 10,
         retention_interval_ms: 200,
+        erase_delay_ms: crate::erasure::default_delay_ms(),
         idle_noop_ms: 20,
         end_marker_interval_ms: 5,
         cleaner_interval_ms: 20,

@@ -22,6 +22,7 @@ mod corruption;
 mod crashes;
 mod encryption;
 mod end_marker;
+mod erasure;
 mod failed_sync;
 mod full_disk;
 mod group_commit;

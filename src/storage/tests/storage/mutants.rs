@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// The injected storage bugs (mutants) that this crate's randomized tests can trigger.
-const BUGS: [Mutant; 62] = [
+const BUGS: [Mutant; 64] = [
     Mutant::RoundDurableBeforeSync,
     Mutant::RoundConfirmedBeforeSync,
     Mutant::UnconfirmedRoundTrusted,
@@ -48,6 +48,8 @@ const BUGS: [Mutant; 62] = [
     Mutant::OpenBatchNotStaged,
     Mutant::StagingNotReplayed,
     Mutant::StagedPrefixReplacesBatch,
+    Mutant::WalResidueForgotten,
+    Mutant::UnwrittenBatchErased,
     Mutant::TornTailAccepted,
     Mutant::CorruptionTreatedAsTornTail,
     Mutant::StaleBatchPastSeal,
@@ -140,6 +142,10 @@ fn failure(bug: Mutant, seed: u64) -> Option<String> {
         _ if bug == Mutant::ReturningReplicaReusesTimeline => returning_replicas::history(seed),
         _ if bug == Mutant::StagedPrefixReplacesBatch => {
             crate::staging::check_stale_ring_spares_durable_batch(seed);
+        }
+        _ if bug == Mutant::WalResidueForgotten => crate::erasure::check_residue_is_erased(seed),
+        _ if bug == Mutant::UnwrittenBatchErased => {
+            crate::erasure::check_unwritten_batches_are_kept(seed);
         }
         _ if bug == Mutant::GroupFlushNotSynced => crate::many_partitions::history(seed),
         _ if bug == Mutant::TopicKeyNotSynced => {

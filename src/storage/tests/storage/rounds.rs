@@ -12,6 +12,7 @@ use tailwater_storage::{Durability, Log, LogConfig, StorageConfig};
 
 use crate::checks::{read_all, set_producers};
 use crate::cluster_node::{CUTS, assert_verifies, node};
+use crate::erasure::{has_secret, secret};
 use crate::harness::{DATA, below, small};
 use crate::single_shard::{
     Started, TOPIC, append, boot, both, fill, one, solo, until_files_are_ready,
@@ -278,6 +279,55 @@ fn reused_file_of_a_quiet_log_is_cut_to_its_records() {
 
     let path = PathBuf::from(format!("{DATA}/{TOPIC}/0/{:020}.log", 12));
     assert!(sim.read_file(&path).unwrap().len() <= LARGE);
+    assert_verifies(&mut sim);
+}
+
+/// Reuses a file with expired records for the segment at offset 2, and then appends to it every
+/// 30 s. Returns whether the file still has the records when the process ends.
+fn reuse_slowly(sim: &mut Simulation, appends: usize) -> bool {
+    const SEGMENT_BYTES: usize = 20 * LARGE;
+    solo(sim, &small(), move |started| async move {
+        let config = LogConfig {
+            segment_bytes: SEGMENT_BYTES as u64,
+            ..LogConfig::default()
+        };
+        let log = started.log_with(0, config);
+        until_files_are_ready().await;
+        for _ in 0..2 {
+            let appended = append(&log, secret(SEGMENT_BYTES / 16), Durability::Durable);
+            let end = appended.unwrap().end_offset();
+            log.wait_durable(end).await.unwrap();
+        }
+        sleep(SECOND).await;
+        log.advance_log_start(2).unwrap();
+        sleep(SECOND).await;
+
+        for _ in 0..appends {
+            fill(&started, &log, 1, LARGE).await;
+            sleep(30 * SECOND).await;
+        }
+    });
+    has_expired_records(sim)
+}
+
+fn has_expired_records(sim: &Simulation) -> bool {
+    let path = PathBuf::from(format!("{DATA}/{TOPIC}/0/{:020}.log", 2));
+    has_secret(&sim.read_file(&path).unwrap())
+}
+
+#[test]
+fn reused_file_loses_its_expired_records_in_time_and_after_a_crash() {
+    let mut sim = Simulation::new(13);
+    assert!(!reuse_slowly(&mut sim, 6));
+    assert_verifies(&mut sim);
+
+    let mut sim = Simulation::new(14);
+    assert!(reuse_slowly(&mut sim, 1));
+    solo(&mut sim, &small(), |started| async move {
+        sleep(SECOND).await;
+        assert_eq!(read_all(&started.log(0)).await.len(), 1);
+    });
+    assert!(!has_expired_records(&sim));
     assert_verifies(&mut sim);
 }
 
