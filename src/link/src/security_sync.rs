@@ -287,7 +287,11 @@ impl<'a> AclSync<'a> {
             .operator_acls
             .difference(&self.source)
             .filter(|acl| !wanted.contains(acl));
+        let unmatchable = wanted
+            .iter()
+            .filter(|acl| acl.permission == Permission::Deny && acl.check_matchable().is_err());
         let notes = [
+            note("copied deny ACLs that match nothing here", unmatchable),
             note("local ACLs that the source does not have", extra),
             note(
                 "wildcard or prefix ACLs that apply here only to mirrored topics and groups, and \

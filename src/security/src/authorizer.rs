@@ -49,6 +49,14 @@ pub struct Rules {
     pub roles: BTreeMap<String, Vec<String>>,
 }
 
+impl Rules {
+    /// Returns whether any role has a group among its members.
+    pub fn depends_on_groups(&self) -> bool {
+        let mut members = self.roles.values().flatten();
+        members.any(|member| member.starts_with("Group:"))
+    }
+}
+
 /// An authorizer with a decision cache, for one principal at one client address.
 #[derive(Debug)]
 pub struct CachingAuthorizer {

@@ -10,9 +10,11 @@
 
 mod account;
 mod acl;
+mod acl_check;
 mod acls;
 mod asn1;
 mod authorizer;
+mod denial_limiter;
 mod http_login;
 mod mapping;
 mod mqtt_rule;
@@ -37,8 +39,10 @@ pub use acl::{
     Acl, AclFilter, Filter, NamePattern, Numbered, Operation, PatternFilter, Permission,
     ResourceType,
 };
+pub use acl_check::AclError;
 pub use acls::{AclDecision, Acls};
 pub use authorizer::{CLUSTER_NAME, CachingAuthorizer, Rules};
+pub use denial_limiter::{Denial, DenialLimiter, DenialLine};
 pub use http_login::{HttpCredentials, HttpLogin, LoginOutcome};
 pub use mapping::{Mapping, MappingError};
 pub use mqtt_rule::{CLIENT_ID_PLACEHOLDER, MQTT_RULE_PREFIX, MqttRuleError, USER_PLACEHOLDER};

@@ -49,6 +49,7 @@ use crate::request::large_responses::LargeResponses;
 use crate::request::regex_queue::RegexQueue;
 use crate::request::router::Router;
 use crate::request::{ConnectionSlot, Session};
+use crate::security::revocation::close_revoked;
 use crate::security::{Access, Action, Event, ListenerSecurity, SaslAuthenticator, ShardSecurity};
 
 /// The listener-specific state that a shard's server uses: advertised brokers and security
@@ -195,8 +196,8 @@ impl Shard {
         peers
     }
 
-    /// Spawns the background tasks: admin queries, the audit log, and the closing of stalled, idle
-    /// and evicted connections.
+    /// Spawns the background tasks: admin queries, the audit log, and the closing of stalled, idle,
+    /// evicted and revoked connections.
     pub(crate) fn spawn_background_tasks(
         &self,
         shard_queries: ShardQueries,
@@ -223,6 +224,12 @@ impl Shard {
         let registry = Rc::clone(&self.registry);
         let evicting = user_connections.close_evicted(tailwater_shards::shard(), registry);
         tailwater_shards::spawn("evicted connections", evicting).detach();
+
+        let listeners = &self.security.listener_securities;
+        if listeners.iter().any(|listener| listener.sasl.is_some()) {
+            let closing = close_revoked(self.broker.clone(), Rc::clone(&self.registry));
+            tailwater_shards::spawn("revoked connections", closing).detach();
+        }
 
         tailwater_shards::spawn("pause detector", Rc::clone(&self.pauses).watch()).detach();
         self.spawn_connection_monitors();

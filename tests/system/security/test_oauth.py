@@ -12,7 +12,7 @@ import time
 import pytest
 
 from system.harness.deployment import AUTHORIZER_CLASS
-from system.harness.sasl import AUTHENTICATION_FAILED, Connection
+from system.harness.sasl import AUTHENTICATION_FAILED, SASL_AUTHENTICATE, Connection
 from system.harness.waiting import wait_until
 
 PACKAGE = "org.apache.kafka.common.security.oauthbearer"
@@ -31,12 +31,14 @@ LISTENERS = {
                  "scram-sha-256.sasl.jaas.config": "org.apache.kafka.common.security.scram.ScramLoginModule required;"},
     "strict": {**SIGNED, "sasl.oauthbearer.expected.audience": "kafka,other", "sasl.oauthbearer.expected.issuer": "https://idp"},
     "renamed": {**SIGNED, "sasl.oauthbearer.sub.claim.name": "email", "sasl.oauthbearer.scope.claim.name": "scp", "sasl.oauthbearer.clock.skew.seconds": "3600"},
+    "nested": {**SIGNED, "sasl.oauthbearer.groups.claim.name": "realm_access.roles"},
     "unsecured": UNSECURED,
     "scoped": {**UNSECURED, "oauthbearer.sasl.jaas.config": f'{MODULE} unsecuredLoginStringClaim_sub="broker" {OPTIONS} unsecuredValidatorAllowableClockSkewMs="3600000";'},
 }  # fmt: skip
 # The smallest P-256 private key whose public x coordinate begins with a zero byte, in SEC 1 DER.
 SHORT_EC_KEY = bytes.fromhex("30310201010420") + (379).to_bytes(32, "big") + bytes.fromhex("a00a06082a8648ce3d030107")
 TOKEN_REQUEST_NOT_ALLOWED, INVALID_PRINCIPAL_TYPE = 64, 67
+INCREMENTAL_ALTER_CONFIGS = 44
 
 pytestmark = pytest.mark.brokers("standalone", "kafka")
 
@@ -273,3 +275,43 @@ def test_stricter_than_kafka(check, broker, address, provider):
         lambda c: c.scram("carol", "secret", before_proof=lambda: broker.cli.run("users", "remove", "carol", "-y")),
     )
     check("a user who is removed during the exchange", removed, None)
+
+
+@pytest.mark.brokers("standalone")
+def test_unknown_groups_are_rejected_while_roles_depend_on_groups(broker, address, provider):
+    def sign_in(**claims):
+        with Connection(address) as connection:
+            connection.handshake("OAUTHBEARER")
+            message = f"n,,\x01auth=Bearer {provider.token(**claims)}\x01\x01".encode()
+            response = connection.call(SASL_AUTHENTICATE, 1, len(message).to_bytes(4) + message)
+            return response.number(2), response.string()
+
+    def set_roles(roles):
+        configs = [{"name": "roles", "config_operation": 0, "value": roles}]
+        request = {"resources": [{"resource_type": 4, "resource_name": "", "configs": configs}]}
+        assert broker.node.call(INCREMENTAL_ALTER_CONFIGS, 1, request)["responses"][0]["error_code"] == 0
+
+    overage = {"_claim_names": {"groups": "src1"}, "_claim_sources": {"src1": {"endpoint": "https://idp.example"}}}
+    for claims, reason in [
+        (overage, "omits its groups claim"),
+        ({"hasgroups": True}, "omits its groups claim"),
+        ({"groups": {"contractors": True}}, "not an array of strings"),
+        ({"groups": ["staff", 7]}, "not an array of strings"),
+        ({"groups": "staff,contractors"}, "not an array of strings"),
+    ]:
+        code, message = sign_in(**claims)
+        assert code == AUTHENTICATION_FAILED and reason in message, claims
+    assert sign_in()[0] == 0
+
+    # Only a user who has a role through a group cannot create a delegation token.
+    set_roles("limited=group: contractors;limited=User:nobody")
+    with Connection(broker.listeners["NESTED"]) as connection:
+        assert connection.oauth(provider.token(realm_access={"roles": ["contractors"]})) == 0
+        assert connection.create_token()[0] == TOKEN_REQUEST_NOT_ALLOWED
+
+    # The groups do not matter until a role has one.
+    set_roles("limited=User:nobody")
+    with Connection(address) as connection:
+        assert connection.oauth(provider.token(**overage)) == 0
+        set_roles("limited=Group:contractors")
+        assert connection.input.read(1) == b""

@@ -33,9 +33,9 @@ pub(super) struct ResourceFlags {
     /// The cluster
     #[arg(long, help_heading = HEADING)]
     cluster: bool,
-    /// Whether these names are whole names or prefixes
-    #[arg(long, value_enum, value_name = "TYPE", ignore_case = true, default_value = "literal", help_heading = HEADING)]
-    resource_pattern_type: PatternType,
+    /// Whether these names are whole names or prefixes [default: literal]
+    #[arg(long, value_enum, value_name = "TYPE", ignore_case = true, help_heading = HEADING)]
+    resource_pattern_type: Option<PatternType>,
 }
 
 /// The flags that describe whole ACLs.
@@ -71,8 +71,8 @@ pub(super) struct EntryFlags {
 impl ResourceFlags {
     pub(super) fn resources(&self) -> Vec<Resource> {
         let pattern = match self.resource_pattern_type {
-            PatternType::Literal => NamePattern::Literal,
-            PatternType::Prefixed => NamePattern::Prefixed,
+            None | Some(PatternType::Literal) => NamePattern::Literal,
+            Some(PatternType::Prefixed) => NamePattern::Prefixed,
         };
 
         let mut all = Vec::new();
@@ -99,6 +99,11 @@ impl ResourceFlags {
 }
 
 impl EntryFlags {
+    /// Returns whether `--resource-pattern-type` is given.
+    pub(super) fn has_explicit_pattern(&self) -> bool {
+        self.resources.resource_pattern_type.is_some()
+    }
+
     fn named_operations(&self) -> Result<Vec<Operation>, Usage> {
         self.operation.iter().map(|word| operation(word)).collect()
     }

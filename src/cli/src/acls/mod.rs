@@ -12,7 +12,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use tailwater_client::block_on;
 use tailwater_client::security::{
-    Acl, MQTT_RULE_PREFIX, NamePattern, Operation, Permission, ResourceType,
+    Acl, AclError, MQTT_RULE_PREFIX, NamePattern, Operation, Permission, ResourceType,
 };
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::table::Column;
@@ -184,6 +184,15 @@ pub(super) fn check_mqtt_rules(acls: &[Acl]) -> Result<(), Usage> {
     Ok(())
 }
 
+/// Checks an ACL that is about to be created. If the user has chosen its pattern type explicitly, a
+/// literal ID may end with `*`.
+pub(super) fn check_new(acl: &Acl, has_explicit_pattern: bool) -> Result<(), AclError> {
+    match acl.check_input() {
+        Err(AclError::StarInLiteral(_)) if has_explicit_pattern => acl.check_matchable(),
+        checked => checked,
+    }
+}
+
 /// Formats an ACL like the arguments of `acls allow`: `allow User:alice read topic:orders`.
 pub(super) fn format_acl(acl: &Acl) -> String {
     let permission = acl.permission.name().to_lowercase();
@@ -253,8 +262,17 @@ pub(super) fn format_resource(acl: &Acl) -> String {
     }
 }
 
-fn add(cluster_args: &ClusterArgs, name: &str, acls: &[Acl]) -> anyhow::Result<()> {
-    check_mqtt_rules(acls)?;
+fn add(
+    cluster_args: &ClusterArgs,
+    name: &str,
+    acls: &[Acl],
+    has_explicit_pattern: bool,
+) -> anyhow::Result<()> {
+    for acl in acls {
+        check_new(acl, has_explicit_pattern)
+            .map_err(|error| Usage(format!("invalid ACL `{}`: {error}", format_acl(acl))))?;
+    }
+
     cluster_args.change(name, |target| {
         block_on(target.connect()?.add_acls(acls))?;
         for acl in acls {
@@ -265,19 +283,13 @@ fn add(cluster_args: &ClusterArgs, name: &str, acls: &[Acl]) -> anyhow::Result<(
 }
 
 impl Entry {
-    /// Rejects an ACL that was meant for MQTT or Redis, but would match nothing or grant too much.
+    /// Rejects an ACL that was meant for MQTT, but would grant a Kafka topic.
     fn check_protocol(&self, resource: &Resource) -> Result<(), Usage> {
         let name = &resource.name;
         if resource.kind != ResourceType::Topic || name.starts_with(MQTT_RULE_PREFIX) {
             return Ok(());
         }
 
-        if name.contains(['/', '#', '+', ':']) {
-            return Err(Usage(format!(
-                "no Kafka topic can have the name `{name}`: write an MQTT topic filter as \
-                 mqtt:FILTER, and the `:` of a Redis key as --x3A"
-            )));
-        }
         let is_mqtt = |word| matches!(normalize(word).as_str(), "PUBLISH" | "SUBSCRIBE");
         if self.operations.split(',').any(is_mqtt) {
             return Err(Usage(
@@ -302,7 +314,7 @@ impl Entry {
             ))
         };
         let acls: Result<Vec<Acl>, Usage> = self.operations.split(',').map(acl).collect();
-        add(&self.cluster_args, &self.resource, &acls?)
+        add(&self.cluster_args, &self.resource, &acls?, false)
     }
 }
 
@@ -352,6 +364,7 @@ impl List {
         self.cluster_args.show(&COLUMNS, |client| {
             let mut acls = block_on(client.acls())?;
             acls.retain(|acl| selection.matches(acl));
+            warn_of_unmatchable(&acls);
             Ok(rows(&acls))
         })
     }
@@ -434,6 +447,15 @@ impl Remove {
     }
 }
 
+/// Warns of the stored ACLs that no request can match, which other tools may have created.
+fn warn_of_unmatchable(acls: &[Acl]) {
+    for acl in acls {
+        if let Err(error) = acl.check_matchable() {
+            notice!("warning: `{}` matches nothing: {error}", format_acl(acl));
+        }
+    }
+}
+
 fn rows(acls: &[Acl]) -> Vec<Vec<serde_json::Value>> {
     let row = |acl: &Acl| {
         let lower = |name: &str| json!(name.to_lowercase());
@@ -460,7 +482,7 @@ impl Acls {
             }) => {
                 let acls = flags.acls()?;
                 let name = acls.first().map(format_resource).unwrap_or_default();
-                add(cluster_args, &name, &acls)
+                add(cluster_args, &name, &acls, flags.has_explicit_pattern())
             }
             Acls::List(list) => list.run(),
             Acls::Remove(remove) => remove.run(),

@@ -8,12 +8,11 @@
 //! `jti` (token ID).
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use serde_json::Value;
 
 use super::jwt::Fields;
-use super::{Expected, InvalidToken, Verified};
+use super::{Expected, InvalidToken, Verified, groups};
 use crate::principal::Principal;
 
 const EXPIRED: &str = "the token has expired";
@@ -52,7 +51,8 @@ pub(super) fn validate_signed(
     claims.string("jti", "the jti claim is not a string")?;
 
     // Scopes must be strings that are neither blank nor repeated.
-    if let Some(scopes @ (Value::String(_) | Value::Array(_))) = claims.get(&expected.scope_claim) {
+    if let Some(scopes @ (Value::String(_) | Value::Array(_))) = claims.find(&expected.scope_claim)
+    {
         let mut seen = BTreeSet::new();
         for scope in strings(scopes).ok_or(InvalidToken(INVALID_SCOPE))? {
             let scope = trim(scope);
@@ -60,10 +60,8 @@ pub(super) fn validate_signed(
         }
     }
 
-    Ok(Verified {
-        principal: principal(trim(name(claims, expected)?), claims, expected)?,
-        expires_ms: expires.saturating_mul(1000),
-    })
+    let name = trim(name(claims, expected)?);
+    identity(name, expires.saturating_mul(1000), claims, expected)
 }
 
 /// Validates the claims of an unsigned token. As in Kafka, its audience and issuer are ignored.
@@ -82,7 +80,7 @@ pub(super) fn validate_unsigned(
     require(expires_ms > issued_ms, EXPIRES_BEFORE_START)?;
 
     // The token must have every required scope.
-    let scopes = claims.get(&expected.scope_claim);
+    let scopes = claims.find(&expected.scope_claim);
     let scopes = scopes.map_or(Some(Vec::new()), strings);
     let scopes = scopes.ok_or(InvalidToken(INVALID_SCOPE))?;
     let is_granted = |required: &String| scopes.iter().any(|scope| trim(scope) == required);
@@ -91,10 +89,7 @@ pub(super) fn validate_unsigned(
         "the token lacks a scope of unsecuredValidatorRequiredScope",
     )?;
 
-    Ok(Verified {
-        principal: principal(name(claims, expected)?, claims, expected)?,
-        expires_ms,
-    })
+    identity(name(claims, expected)?, expires_ms, claims, expected)
 }
 
 /// Requires one of the expected audiences, if there are any.
@@ -117,26 +112,29 @@ fn validate_audience(claims: &Fields, expected: &[String]) -> Result<(), Invalid
 
 /// Returns the claim that holds the user's name, which must not be blank.
 fn name<'a>(claims: &'a Fields, expected: &Expected) -> Result<&'a str, InvalidToken> {
-    let name = claims.string(&expected.name_claim, "the subject is not a string")?;
+    let name = claims.find(&expected.name_claim).map(Value::as_str);
+    let name = name.map(|name| name.ok_or(InvalidToken("the subject is not a string")));
+    let name = name.transpose()?;
     let name = name.filter(|name| !trim(name).trim().is_empty());
     name.ok_or(InvalidToken("the subject is missing or blank"))
 }
 
-/// Builds the principal, with the groups from the groups claim.
-fn principal(name: &str, claims: &Fields, expected: &Expected) -> Result<Principal, InvalidToken> {
+/// Builds the identity of the user `name`, with the groups from the groups claim.
+fn identity(
+    name: &str,
+    expires_ms: i64,
+    claims: &Fields,
+    expected: &Expected,
+) -> Result<Verified, InvalidToken> {
     let mut principal = Principal::user(name).ok_or(InvalidToken("the subject is reserved"))?;
-    let group = |name: &str| Arc::from(format!("Group:{name}"));
-    principal.groups = match claims.get(&expected.groups_claim) {
-        Some(Value::Array(names)) => names.iter().filter_map(Value::as_str).map(group).collect(),
-        // Split a string at spaces only if the groups come from the scope claim (RFC 8693, section
-        // 4.2). In any other claim, "former admins" is one group.
-        Some(Value::String(names)) if expected.groups_claim == expected.scope_claim => {
-            names.split(' ').map(group).collect()
-        }
-        Some(Value::String(name)) => Arc::from([group(name)]),
-        _ => Arc::from([]),
-    };
-    Ok(principal)
+    let groups = groups::read(claims, expected);
+    let unknown_groups = groups.as_ref().err().copied();
+    principal.groups = groups.unwrap_or_default();
+    Ok(Verified {
+        principal,
+        expires_ms,
+        unknown_groups,
+    })
 }
 
 /// Reads an optional claim in seconds as Unix time in ms.

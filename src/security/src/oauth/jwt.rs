@@ -84,6 +84,15 @@ impl Fields {
         self.0.get(name).filter(|value| !value.is_null())
     }
 
+    /// Returns a field that may be nested, such as `realm_access.roles`, unless it is absent or null.
+    ///
+    /// A name may itself contain dots, as Auth0's `https://example.com/roles` does, so the longest
+    /// name that exists is taken at each level. If the path leads through a value that is not an
+    /// object, the result is `null`, which no caller accepts as the type of its claim.
+    pub(super) fn find(&self, path: &str) -> Option<&Value> {
+        find_in(&|name| self.0.get(name), path)
+    }
+
     /// Returns an optional string field. Fails with `error` if it has another type.
     pub(super) fn string(
         &self,
@@ -95,6 +104,22 @@ impl Fields {
             .map(|text| text.ok_or(InvalidToken(error)))
             .transpose()
     }
+}
+
+/// Implements [`Fields::find`] for the object whose fields `field` returns.
+fn find_in<'a>(field: &dyn Fn(&str) -> Option<&'a Value>, path: &str) -> Option<&'a Value> {
+    let present = |name: &str| field(name).filter(|value| !value.is_null());
+    if let Some(value) = present(path) {
+        return Some(value);
+    }
+
+    path.rmatch_indices('.').find_map(|(dot, _)| {
+        let (outer, inner) = path.split_at(dot);
+        match present(outer)? {
+            Value::Object(object) => find_in(&|name| object.get(name), &inner[1..]),
+            _ => Some(&Value::Null),
+        }
+    })
 }
 
 /// A JSON visitor that rejects duplicate field names, which the identity provider's parser and ours

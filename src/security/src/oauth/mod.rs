@@ -11,6 +11,7 @@
 //! which the simulator cannot control.
 
 mod claims;
+mod groups;
 mod jwks;
 mod jwt;
 #[cfg(test)]
@@ -20,6 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use crate::principal::Principal;
+pub use groups::UnknownGroups;
 use jwks::{Algorithm, KeySet};
 use jwt::Jwt;
 
@@ -50,7 +52,7 @@ pub struct Expected {
     pub name_claim: String,
     /// The claim that lists the token's scopes.
     pub scope_claim: String,
-    /// The claim that lists the user's groups.
+    /// The claim that lists the user's groups. This and the two claims above may be nested.
     pub groups_claim: String,
     /// `unsecuredValidatorRequiredScope`: the scopes that an unsigned token must have.
     pub required_scopes: Vec<String>,
@@ -65,6 +67,9 @@ pub struct Verified {
     pub principal: Principal,
     /// When the token expires, as Unix time in ms.
     pub expires_ms: i64,
+    /// Set if the token does not tell the user's groups. The principal then has none, and the token
+    /// must be rejected if [roles depend on groups](crate::Rules::depends_on_groups).
+    pub unknown_groups: Option<UnknownGroups>,
 }
 
 /// The reason for rejecting a token. It holds no part of the token, so it is safe to log.

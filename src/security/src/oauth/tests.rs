@@ -93,21 +93,76 @@ fn rejects_an_audience_that_is_not_expected() {
     assert!(error.unwrap_err().0.contains("expected.audience"));
 }
 
-#[test]
-fn splits_a_groups_string_only_if_it_is_the_scope() {
+/// Returns the groups in the claim `path` of a token that also has the claims `more`.
+fn groups(path: &str, more: &Value) -> Result<String, UnknownGroups> {
     let provider = Provider::new();
-    for (claim, value, groups) in [
-        ("groups", json!(["a", "b"]), &["Group:a", "Group:b"][..]),
-        ("groups", json!("a b"), &["Group:a b"]),
-        ("scope", json!("a b"), &["Group:a", "Group:b"]),
+    let mut claims = claims();
+    for (name, value) in more.as_object().unwrap() {
+        claims[name] = value.clone();
+    }
+    let validator = provider.validator(Expected {
+        groups_claim: path.to_owned(),
+        ..expected()
+    });
+
+    let verified = validator.verify(&provider.token(&claims), NOW_MS).unwrap();
+    let names = verified.principal.groups.join("|").replace("Group:", "");
+    verified.unknown_groups.map_or(Ok(names), Err)
+}
+
+#[test]
+fn reads_groups_from_arrays_names_scopes_and_nested_claims() {
+    let elsewhere = |claim: &str| json!({claim: "src1"});
+    for (path, claims, names) in [
+        ("groups", json!({}), ""),
+        ("groups", json!({"groups": [], "hasgroups": false}), ""),
+        ("groups", json!({"groups": ["a", "b,c"]}), "a|b,c"),
+        ("groups", json!({"groups": "a b"}), "a b"),
+        ("groups", json!({"_claim_names": elsewhere("group")}), ""),
+        ("scope", json!({"scope": "a b"}), "a|b"),
+        ("roles", json!({"roles": ["a"], "hasgroups": true}), "a"),
+        ("r.roles", json!({"r": {"roles": ["a"]}}), "a"),
+        ("r.roles", json!({"r": {}}), ""),
+        ("r.x.y.roles", json!({"r": {"x.y": {"roles": "a"}}}), "a"),
+        ("https://x.y/g", json!({"https://x.y/g": ["a"]}), "a"),
+        ("https://x.y/c.g", json!({"https://x.y/c": {"g": "a"}}), "a"),
+        ("r.g", json!({"r.g": "a", "r": {"g": "b"}}), "a"),
     ] {
-        let mut expected = expected();
-        let mut claims = claims();
-        (expected.groups_claim, claims[claim]) = (claim.to_owned(), value);
-        let validator = provider.validator(expected);
-        let verified = validator.verify(&provider.token(&claims), NOW_MS).unwrap();
-        let found = verified.principal.groups.iter().map(|group| &**group);
-        assert_eq!(found.collect::<Vec<_>>(), groups);
+        assert_eq!(groups(path, &claims), Ok(names.to_owned()), "{claims}");
+    }
+}
+
+#[test]
+fn groups_are_unknown_if_they_are_elsewhere_or_malformed() {
+    let elsewhere = |claim: &str| json!({"_claim_names": {claim: "src1"}});
+    let sources = json!({"src1": {"endpoint": "https://idp.example"}});
+    for (path, claims) in [
+        ("groups", elsewhere("groups")),
+        ("roles", elsewhere("groups")),
+        ("r.roles", elsewhere("r")),
+        ("groups", json!({"hasgroups": true})),
+        ("groups", json!({"hasgroups": "true", "groups": ["a"]})),
+        ("groups", json!({"groups:src1": {}})),
+        (
+            "groups",
+            json!({"groups": "src1", "_claim_sources": sources}),
+        ),
+    ] {
+        let found = groups(path, &claims);
+        assert_eq!(found, Err(UnknownGroups::Omitted), "{claims}");
+    }
+
+    for (path, value) in [
+        ("g", json!(7)),
+        ("g", json!({"a": true})),
+        ("g", json!(["a", 7])),
+        ("g", json!([["a"]])),
+        ("g", json!("a,b")),
+        ("g", json!(r#"["a"]"#)),
+        ("g.roles", json!([{"roles": ["a"]}])),
+    ] {
+        let found = groups(path, &json!({"g": value}));
+        assert_eq!(found, Err(UnknownGroups::Malformed), "{value}");
     }
 }
 

@@ -9,12 +9,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use tailwater_metadata::MetadataImage;
 use tailwater_metadata::error_code::{
     CLUSTER_AUTHORIZATION_FAILED, INVALID_REQUEST, NONE, SECURITY_DISABLED,
 };
 use tailwater_security::{
-    Acl, AclFilter, Filter, MqttRuleError, NamePattern, Numbered, Operation, PatternFilter,
-    Permission, ResourceType,
+    Acl, AclError, AclFilter, Filter, MqttRuleError, NamePattern, Numbered, Operation,
+    PatternFilter, Permission, ResourceType,
 };
 use tailwater_shards::{YieldBudget, YieldingIterator};
 use tailwater_wire::Response;
@@ -178,10 +179,11 @@ pub(crate) async fn create(
     }
 
     // The valid ACLs are created in one call, so they share its outcome.
+    let image = shard.broker.image();
     let parsed: Vec<Result<Acl, InvalidAcl>> = request
         .creations
         .iter()
-        .map(read_acl)
+        .map(|creation| check_protects(&image, read_acl(creation)?))
         .collect_yielding()
         .await;
     let valid = parsed.iter().filter_map(|acl| acl.as_ref().ok()).cloned();
@@ -197,7 +199,22 @@ pub(crate) async fn create(
     response(results.collect_yielding().await)
 }
 
-/// Why an ACL cannot be created, with Kafka's message. A number is the code in the request.
+/// Rejects a new ACL that should restrict access, but can match nothing. Kafka would store it.
+///
+/// An ALLOW that matches nothing exposes nothing, so it is stored, and scripts that were written for
+/// Kafka keep working. The exception is `allow.everyone.if.no.acl.found`, under which an ALLOW is
+/// what closes a resource to all other users.
+fn check_protects(image: &MetadataImage, acl: Acl) -> Result<Acl, InvalidAcl> {
+    let rules = image.settings().access.as_deref();
+    let restricts = acl.permission == Permission::Deny
+        || rules.is_some_and(|rules| rules.allow_if_no_acl_found);
+    if restricts && !image.security().acls.contains(&acl) {
+        acl.check_matchable()?;
+    }
+    Ok(acl)
+}
+
+/// Why an ACL cannot be created, with Kafka's message if it has one. A number is the code in the request.
 #[derive(Debug, thiserror::Error)]
 enum InvalidAcl {
     #[error("The only valid name for the CLUSTER resource is kafka-cluster")]
@@ -219,6 +236,8 @@ enum InvalidAcl {
     Principal(String),
     #[error(transparent)]
     MqttRule(#[from] MqttRuleError),
+    #[error("The ACL would match nothing: {0}")]
+    Unmatchable(#[from] AclError),
 }
 
 /// Returns Kafka's name for a code that is not valid in an ACL.

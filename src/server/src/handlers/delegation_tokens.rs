@@ -46,7 +46,13 @@ fn can_use_token_apis(shard: &Shard, context: &RequestContext) -> bool {
     let principal = context.session.access.principal();
     let protocol = shard.listener_security.protocol;
     let is_authenticated = protocol.uses_sasl || (protocol.uses_tls && !principal.is_anonymous());
-    is_authenticated && !principal.by_token && site_of_user(principal.name()).is_none()
+
+    // A removed user's connection lasts for a moment longer, in which it must not get a token.
+    let revocation = context.session.control.revocation(&shard.broker.image());
+    revocation.is_none()
+        && is_authenticated
+        && !principal.by_token
+        && site_of_user(principal.name()).is_none()
 }
 
 /// Returns whether the requester has a role because of a group in its OAuth token.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tailwater_broker::transaction::{Described, TransactionError};
 use tailwater_metadata::error_code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED;
-use tailwater_security::Operation;
+use tailwater_security::{Operation, ResourceType};
 use tailwater_shards::YieldingIterator;
 use tailwater_wire::Response;
 use tailwater_wire::messages::describe_transactions_response::{TopicData, TransactionState};
@@ -39,7 +39,7 @@ pub(crate) async fn handle(
     let states = allowed.into_iter().zip(described).map(|(id, described)| {
         let mut state = reply(described).with_transactional_id(id);
         let can_describe =
-            |topic: &TopicData| authorizer.authorize_topic(Operation::Describe, &topic.topic);
+            |topic: &TopicData| authorizer.authorize_listing(ResourceType::Topic, &topic.topic);
         state.topics.retain(can_describe);
         state
     });

@@ -38,8 +38,10 @@ pub(crate) async fn handle(
     let result = match request.transactional_id {
         // An idempotent producer always gets a new ID with epoch 0.
         None => {
+            // The last check repeats the first, in order to record the denial.
             let is_authorized = authorizer.is_allowed_on_cluster(Operation::IdempotentWrite)
-                || authorizer.is_allowed_on_any_topic(Operation::Write);
+                || authorizer.is_allowed_on_any_topic(Operation::Write)
+                || authorizer.authorize_cluster(Operation::IdempotentWrite);
             if !is_authorized {
                 return rejected(CLUSTER_AUTHORIZATION_FAILED);
             }

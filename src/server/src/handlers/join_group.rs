@@ -75,7 +75,10 @@ async fn has_denied_topics(shard: &Shard, context: &RequestContext, join: &JoinG
         .iter()
         .flat_map(|(_, metadata)| subscribed_topics(metadata));
     for (checks, name) in (1..).zip(names) {
-        if !authorizer.is_allowed(Operation::Describe, ResourceType::Topic, name) {
+        // The second check records the denial. The allowed topics are not audited.
+        if !authorizer.is_allowed(Operation::Describe, ResourceType::Topic, name)
+            && !authorizer.authorize_topic(Operation::Describe, name)
+        {
             return true;
         }
         if checks % CHECKS_PER_SLICE == 0 {

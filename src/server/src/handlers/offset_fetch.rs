@@ -12,7 +12,7 @@ use tailwater_group::{
     TopicRef,
 };
 use tailwater_metadata::error_code::NONE;
-use tailwater_security::Operation;
+use tailwater_security::{Operation, ResourceType};
 use tailwater_shards::YieldingIterator;
 use tailwater_wire::Response;
 use tailwater_wire::messages::offset_fetch_request::{
@@ -92,7 +92,8 @@ pub(crate) async fn handle(
         let denied_topics = denied_topics(version, &group, &names, &is_authorized);
         let mut entry = group_entry(version, group, fetched, &id_of);
         if entry.error_code == NONE && !is_denied {
-            hide_denied_topics(&mut entry, denied_topics, &is_authorized);
+            let is_listed = |name: &str| authorizer.authorize_listing(ResourceType::Topic, name);
+            hide_denied_topics(&mut entry, denied_topics, &is_listed);
         }
         entry
     });

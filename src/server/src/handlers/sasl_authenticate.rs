@@ -5,6 +5,8 @@
 //! After SaslHandshake version 0, the SASL messages are *bare*: they have a length prefix but no
 //! Kafka header.
 
+use std::fmt::Display;
+
 use bytes::{BufMut, BytesMut};
 use smallvec::SmallVec;
 use tailwater_metadata::error_code::{
@@ -162,7 +164,13 @@ async fn authenticate(
         Step::Challenge(challenge) => {
             return Outcome::keep_open(response.with_auth_bytes(challenge.into()));
         }
-        Step::Authenticated(last, lifetime) => {
+        Step::Authenticated {
+            last_message,
+            lifetime,
+            login,
+        } => {
+            session.control.login.replace(login);
+
             // Re-authenticating with an OAuth token that lists different groups changes the
             // client's permissions, so the fetch session must be authorized again.
             let principal = session.access.principal();
@@ -178,7 +186,7 @@ async fn authenticate(
             report_success(shard, context);
 
             let lifetime_ms = i64::try_from(lifetime.as_millis()).unwrap_or(i64::MAX);
-            let mut response = response.with_auth_bytes(last.into());
+            let mut response = response.with_auth_bytes(last_message.into());
 
             // A client that used a delegation token or a bearer token is told the token's owner, in
             // a private tagged field.
@@ -224,10 +232,16 @@ fn report_failure(shard: &Shard, context: &RequestContext, failure: &AuthFailure
     count(Counter::AuthenticationFailures);
     let session = &context.session;
     let attempt = context.session.sasl.attempt();
-    let error = format_args!("{} ({})", failure.message, failure.reason);
+    let AuthFailure { message, reason } = failure;
+    let with_reason = format_args!("{message} ({reason})");
+    let error: &dyn Display = if message.ends_with(reason) {
+        message
+    } else {
+        &with_reason
+    };
     shard
         .security
-        .log_auth_failure(session.peer(), &shard.listener_security.name, &error);
+        .log_auth_failure(session.peer(), &shard.listener_security.name, error);
 
     if let Some(audit) = &shard.security.audit {
         audit.record(&Event {

@@ -2,8 +2,8 @@
 //!
 //! A connection keeps its principal and its cached decisions in an [`Access`]. For each request, a
 //! handler creates an [`Authorizer`], and checks each resource with it before acting on the
-//! resource or revealing anything about it. The `authorize` methods count and audit their decision,
-//! and the `is_allowed` methods do not.
+//! resource or revealing anything about it. The `authorize` methods audit their decision, and
+//! count and log a denial. The `is_allowed` methods do not.
 //!
 //! The permissions that an API may check are listed in its row in `api_table`. Checking any other
 //! permission is a bug and panics.
@@ -17,9 +17,9 @@ use tailwater_broker::{Broker, Owner};
 use tailwater_fair_share::Priority;
 use tailwater_metadata::{MetadataImage, Requester, TopicTarget};
 use tailwater_security::{
-    CLUSTER_NAME, CachingAuthorizer, Operation, Principal, ResourceType, Rules,
+    CLUSTER_NAME, CachingAuthorizer, Denial, Operation, Principal, ResourceType, Rules,
 };
-use tailwater_shards::{Counter, count};
+use tailwater_shards::{Counter, count, wall_clock_ms};
 use tailwater_wire::TopicRef;
 use tailwater_wire::forwarding::AclHosts;
 
@@ -131,6 +131,38 @@ impl Access {
         });
     }
 
+    /// Logs that a request of this connection was denied, within the shard's rate limit.
+    #[cold]
+    pub(super) fn log_denial(
+        &self,
+        shard: &Shard,
+        api: &str,
+        operation: Operation,
+        resource: ResourceType,
+        name: &str,
+    ) {
+        let decisions = self.decisions.borrow();
+        let denial = Denial {
+            user: decisions.principal().name(),
+            operation: operation.name(),
+            resource_type: resource.name(),
+            resource: name,
+        };
+        let mut limiter = shard.security.denials.borrow_mut();
+        if let Some(line) = limiter.admit(denial, wall_clock_ms()) {
+            tracing::warn!(
+                user = line.user,
+                operation = denial.operation,
+                resource_type = denial.resource_type,
+                resource = line.resource,
+                host = %self.host,
+                api,
+                suppressed = line.suppressed,
+                "authorization denied"
+            );
+        }
+    }
+
     /// Returns the principal.
     pub(crate) fn principal(&self) -> Principal {
         self.decisions.borrow().principal().clone()
@@ -140,6 +172,7 @@ impl Access {
 /// Makes the authorization decisions for one request.
 pub(crate) struct Authorizer<'a> {
     context: &'a RequestContext,
+    shard: &'a Shard,
     audit: Option<&'a Audit>,
     image: Arc<MetadataImage>,
     /// Whether the requester is another node, which may do everything and is not audited.
@@ -156,6 +189,7 @@ impl RequestContext {
         };
         Authorizer {
             context: self,
+            shard,
             audit,
             is_peer: shard.serves_peers,
             image: shard.broker.image(),
@@ -202,8 +236,8 @@ impl Authorizer<'_> {
         self.image.access_version()
     }
 
-    /// Returns whether the client may perform `operation` on the named resource. Counts denials and
-    /// audits both outcomes.
+    /// Returns whether the client may perform `operation` on the named resource. Counts and logs a
+    /// denial, and audits both outcomes.
     pub(crate) fn authorize(
         &self,
         operation: Operation,
@@ -212,7 +246,24 @@ impl Authorizer<'_> {
     ) -> bool {
         let is_allowed = self.is_allowed(operation, resource, name);
         self.record_decision(operation, resource, name, is_allowed);
+        if !is_allowed {
+            self.log_denial(operation, resource, name);
+        }
         is_allowed
+    }
+
+    /// Authorizes like [`Authorizer::authorize`], but logs nothing. Used where a denial only leaves
+    /// something out of a response that succeeds.
+    pub(crate) fn authorize_listing(&self, resource: ResourceType, name: &str) -> bool {
+        let is_allowed = self.is_allowed(Operation::Describe, resource, name);
+        self.record_decision(Operation::Describe, resource, name, is_allowed);
+        is_allowed
+    }
+
+    fn log_denial(&self, operation: Operation, resource: ResourceType, name: &str) {
+        let api = self.context.header.api.name();
+        let access = &self.context.session.access;
+        access.log_denial(self.shard, api, operation, resource, name);
     }
 
     /// Counts a denial, and audits either outcome.
@@ -249,6 +300,9 @@ impl Authorizer<'_> {
         let is_allowed = self.is_allowed_by_cluster(operation, name)
             || self.is_allowed(operation, ResourceType::Topic, name);
         self.record_decision(operation, ResourceType::Topic, name, is_allowed);
+        if !is_allowed {
+            self.log_denial(operation, ResourceType::Topic, name);
+        }
         is_allowed
     }
 
@@ -432,7 +486,7 @@ impl Authorizer<'_> {
         if !is_requested {
             return AUTHORIZED_OPERATIONS_OMITTED;
         }
-        if !self.authorize_cluster(Operation::Describe) {
+        if !self.authorize_listing(ResourceType::Cluster, CLUSTER_NAME) {
             return 0;
         }
         self.operations(ResourceType::Cluster, CLUSTER_NAME)

@@ -18,11 +18,13 @@ use std::rc::Rc;
 use futures_util::future::{Either, select};
 use tailwater_security::tls::{ClientAuth, Secret};
 use tailwater_security::{
-    Account, CLUSTER_NAME, HttpCredentials, HttpLogin, LoginOutcome, Principal, Scram, from_base64,
+    Account, CLUSTER_NAME, HttpCredentials, HttpLogin, LoginOutcome, Principal, ResourceType,
+    Scram, from_base64,
 };
 use tailwater_shards::{Counter, count, sleep, spawn, wall_clock_ms};
 use tokio::sync::{mpsc, oneshot};
 
+use super::revocation::needs_groups;
 use super::sasl::{run_verification, token_account};
 use super::{Access, Action, Event, ListenerSecurity};
 use crate::config::{ListenerConfig, Mechanism};
@@ -140,6 +142,8 @@ async fn check(shard: &Shard, access: &Access, login: &HttpLogin) -> LoginOutcom
         }
         if !is_allowed {
             count(Counter::AuthorizationDenied);
+            let cluster = ResourceType::Cluster;
+            access.log_denial(shard, "admin API", operation, cluster, CLUSTER_NAME);
             return LoginOutcome::Denied(operation);
         }
     }
@@ -242,9 +246,10 @@ async fn verify_bearer(
     let now_ms = wall_clock_ms();
 
     let verified = run_verification(shard, access, move || validator.verify(&token.0, now_ms));
-    match verified.await {
-        Ok(verified) => Ok(verified.principal),
-        Err(invalid) => Err(invalid.0),
+    let verified = verified.await.map_err(|invalid| invalid.0)?;
+    match verified.unknown_groups {
+        Some(unknown) if needs_groups(&shard.broker.image()) => Err(unknown.reason()),
+        _ => Ok(verified.principal),
     }
 }
 

@@ -13,6 +13,7 @@ mod listener_security;
 mod peer_security;
 mod quota_tracker;
 pub(crate) mod refresh;
+pub(crate) mod revocation;
 mod sasl;
 mod shard_security;
 

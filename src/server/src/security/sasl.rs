@@ -28,6 +28,7 @@ use tailwater_security::{
 use tailwater_shards::{Instant, now, wall_clock_ms};
 use tailwater_wire::ApiKey;
 
+use super::revocation::{Login, needs_groups};
 use super::{Access, ListenerSecurity};
 use crate::config::Mechanism;
 use crate::constants::SASL_MESSAGE_BYTES_MAX;
@@ -96,7 +97,7 @@ enum ReauthenticationError {
 pub(crate) struct AuthFailure {
     /// The message for the client.
     pub(crate) message: String,
-    /// The cause, for the broker's log and the audit log only.
+    /// The cause, for the broker's log and the audit log.
     pub(crate) reason: &'static str,
 }
 
@@ -105,8 +106,15 @@ pub(crate) struct AuthFailure {
 pub(crate) enum Step {
     /// The exchange continues with this message.
     Challenge(Vec<u8>),
-    /// The server's last message, and the session's lifetime: zero if it has no limit.
-    Authenticated(Vec<u8>, Duration),
+    /// The client has authenticated.
+    Authenticated {
+        /// The server's last message.
+        last_message: Vec<u8>,
+        /// The session's lifetime, or zero if it has no limit.
+        lifetime: Duration,
+        /// What the authentication depends on, if that can be revoked.
+        login: Option<Box<Login>>,
+    },
     /// The bearer token is invalid. The client gets a challenge that it has to acknowledge.
     TokenRejected(AuthFailure),
     /// The client has acknowledged the rejection, and gets this message.
@@ -149,6 +157,7 @@ struct Identity {
     principal: Principal,
     /// When the credential expires, as Unix time in ms.
     expires_ms: Option<i64>,
+    login: Option<Login>,
 }
 
 /// The result of a valid SCRAM proof.
@@ -398,6 +407,8 @@ impl SaslAuthenticator {
         let identity = Identity {
             principal,
             expires_ms: None,
+            // This is the image that the password was checked against, so a removal since is found.
+            login: Login::password(&image, user, scram),
         };
         Ok(self.complete(access, Mechanism::Plain, identity, Vec::new()))
     }
@@ -427,9 +438,20 @@ impl SaslAuthenticator {
             return Err(SaslError::ForeignAuthzid);
         }
 
+        // A missing group would exempt the user from its role's DENY ACLs. The token is genuine, so
+        // its holder may learn the reason.
+        if let Some(unknown) = verified.unknown_groups
+            && needs_groups(&shard.broker.image())
+        {
+            let reason = unknown.reason();
+            let message = format!("Authentication failed: {reason}");
+            return Ok(Step::Failed(AuthFailure { message, reason }));
+        }
+
         let identity = Identity {
             principal: verified.principal,
             expires_ms: Some(verified.expires_ms),
+            login: verified.unknown_groups.map(|_| Login::UnknownGroups),
         };
         Ok(self.complete(access, mechanism, identity, Vec::new()))
     }
@@ -470,7 +492,11 @@ impl SaslAuthenticator {
         self.mechanism.set(Some(mechanism));
         self.phase.replace(Phase::Complete);
         access.set_principal(principal);
-        Step::Authenticated(last_message, lifetime.unwrap_or_default())
+        Step::Authenticated {
+            last_message,
+            lifetime: lifetime.unwrap_or_default(),
+            login: identity.login.map(Box::new),
+        }
     }
 
     /// Checks that a re-authentication keeps the mechanism and the principal.
@@ -538,6 +564,7 @@ fn finish_scram(
     let mut identity = Identity {
         principal,
         expires_ms: None,
+        login: None,
     };
 
     match source {
@@ -548,6 +575,7 @@ fn finish_scram(
                     .ok_or(SaslError::Revoked)?
                     .expires_ms,
             );
+            identity.login = Some(Login::DelegationToken(id));
         }
         CredentialSource::User(account) => {
             let image = shard.broker.image();
@@ -555,6 +583,7 @@ fn finish_scram(
             if image.security().account(name, exchange.mechanism()) != account {
                 return Err(SaslError::Revoked);
             }
+            identity.login = Login::password(&image, name, exchange.mechanism());
         }
     }
     Ok(VerifiedProof {

@@ -4,14 +4,14 @@
 //! bounds the concurrent password verifications, and rate-limits the warnings about failed
 //! attempts.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use tailwater_security::Buckets;
 use tailwater_security::tls::Secret;
+use tailwater_security::{Buckets, DenialLimiter};
 use tailwater_shards::{Instant, now};
 
 use super::{Audit, AuditSink, ListenerSecurity};
@@ -34,6 +34,8 @@ pub(crate) struct ShardSecurity {
     pub(crate) handshakes: Rc<TlsShared>,
     /// The queue of password and token verifications.
     pub(crate) verifications: AuthQueue,
+    /// The rate limit of the warnings about denied requests.
+    pub(super) denials: RefCell<DenialLimiter>,
     /// When a failed authentication or TLS handshake was last logged as a warning.
     warned_at: Cell<Option<Instant>>,
 }
@@ -54,6 +56,7 @@ impl ShardSecurity {
             listener_securities,
             handshakes: Rc::default(),
             verifications: AuthQueue::new(),
+            denials: RefCell::default(),
             warned_at: Cell::new(None),
         }
     }

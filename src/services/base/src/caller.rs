@@ -13,12 +13,12 @@ use std::time::Duration;
 
 use tailwater_client::{AclHosts, BackgroundProducer, Client, Config, Subject, Tokio};
 use tailwater_fair_share::Priority;
-use tailwater_security::Operation;
 use tailwater_security::tls::Secret;
+use tailwater_security::{Denial, Operation};
 
 use crate::login::Login;
 use crate::logins::{Logins, UNKNOWN_OWNER};
-use crate::{AccessWatch, LoginId, PooledClient, ServiceError, limit_key, lock};
+use crate::{AccessWatch, LoginId, PooledClient, ServiceError, limit_key, lock, now_ms};
 
 /// The authenticated sender of a request, and its access to Kafka. An extension of every request to
 /// a path that is not public.
@@ -243,11 +243,31 @@ impl Caller {
             .change(&actor, operation, resource_type, resource, details);
     }
 
-    /// Records a denied operation in the audit log.
+    /// Records a denied operation in the audit log, and within a rate limit in the process's log.
     pub fn audit_denial(&self, operation: &str, resource_type: &str, resource: &str) {
         let actor = self.logins.actor(self.name(), self.address);
         self.logins
             .audit
             .denial(&actor, operation, resource_type, resource);
+
+        let denial = Denial {
+            user: actor.user,
+            operation,
+            resource_type,
+            resource,
+        };
+        let line = lock(&self.logins.denials).admit(denial, now_ms().cast_signed());
+        if let Some(line) = line {
+            tracing::warn!(
+                user = line.user,
+                operation,
+                resource_type,
+                resource = line.resource,
+                host = %actor.address,
+                service = actor.service,
+                suppressed = line.suppressed,
+                "authorization denied"
+            );
+        }
     }
 }

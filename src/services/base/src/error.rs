@@ -8,6 +8,7 @@
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use tailwater_client::{Error, ErrorCode};
+use tailwater_security::oauth::UnknownGroups;
 
 /// The error code for an operation that the ACLs deny.
 pub(crate) const DENIED: i32 = 40301;
@@ -65,11 +66,14 @@ impl From<Error> for ServiceError {
     fn from(error: Error) -> Self {
         let is_rejection =
             |error: &Error| error.error_code() == Some(ErrorCode::SaslAuthenticationFailed);
-        let is_rejected = error.attempts().any(is_rejection);
-        if is_rejected {
-            Self::REJECTED
-        } else {
-            Self::Kafka(Box::new(error))
+        if !error.attempts().any(is_rejection) {
+            return Self::Kafka(Box::new(error));
+        }
+
+        // The broker gives a reason only for a genuine token whose groups are unknown.
+        match UnknownGroups::in_message(&error.to_string()) {
+            Some(unknown) => Self::Unauthenticated(unknown.reason()),
+            None => Self::REJECTED,
         }
     }
 }

@@ -21,7 +21,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use ring::hmac;
 use tailwater_client::SaslCredentials;
-use tailwater_security::{ANONYMOUS, random_bytes};
+use tailwater_security::{ANONYMOUS, DenialLimiter, random_bytes};
 use tokio::time::Instant;
 
 use crate::attempts::FAILURE_WINDOW;
@@ -50,6 +50,8 @@ struct Rejection {
     first: Instant,
     /// When the broker may be asked again. The delay doubles.
     retry: Instant,
+    /// The reason of the first rejection.
+    reason: &'static str,
 }
 
 #[derive(Default)]
@@ -94,6 +96,8 @@ pub(crate) struct Logins {
     pub(crate) kafka: Connector,
     pub(crate) mechanisms: Vec<&'static str>,
     pub(crate) audit: AuditLog,
+    /// The rate limit of the warnings about denied requests.
+    pub(crate) denials: Mutex<DenialLimiter>,
     pub(crate) count: Gauge,
     pub(crate) failures: Counter,
     pub(crate) verify_interval: Duration,
@@ -124,6 +128,7 @@ impl Logins {
             kafka,
             mechanisms,
             audit,
+            denials: Mutex::default(),
             count: Gauge::default(),
             failures: Counter::default(),
             verify_interval: VERIFY_INTERVAL,
@@ -258,7 +263,9 @@ impl Logins {
 
         let rejection = table.rejections.get(&id);
         let was_rejected = rejection.is_some();
-        let is_before_retry = rejection.is_some_and(|rejection| now < rejection.retry);
+        let recent_rejection = rejection
+            .filter(|rejection| now < rejection.retry)
+            .map(|rejection| ServiceError::Unauthenticated(rejection.reason));
         let is_expired = credentials.expires_ms.is_some_and(|at| at <= now_ms());
         let scheme = credentials.scheme;
         let name = &credentials.name;
@@ -273,12 +280,7 @@ impl Logins {
 
         // Reject an expired token, and credentials that were just rejected, without asking the
         // broker.
-        if is_expired || is_before_retry {
-            let error = if is_expired {
-                EXPIRED
-            } else {
-                ServiceError::REJECTED
-            };
+        if let Some(error) = is_expired.then_some(EXPIRED).or(recent_rejection) {
             drop(table);
             self.record_failure(name, source.address, scheme_name(scheme), &error);
             return Err(error);
@@ -344,6 +346,7 @@ impl Logins {
             error
         };
 
+        let mut rejection = ServiceError::REJECTED;
         for (mechanism, sasl) in candidates {
             let is_token = matches!(sasl, SaslCredentials::Scram { by_token: true, .. });
             let kafka = self.kafka.for_callers(Some(sasl));
@@ -375,7 +378,10 @@ impl Logins {
                     return Ok(login);
                 }
                 // The user may have a credential for the next mechanism.
-                Err(ServiceError::Unauthenticated(_)) => was_tested = true,
+                Err(error @ ServiceError::Unauthenticated(_)) => {
+                    was_tested = true;
+                    rejection = error;
+                }
                 Err(error) => {
                     if !was_tested {
                         self.limiter.withdraw(source, &limited_name);
@@ -384,7 +390,7 @@ impl Logins {
                 }
             }
         }
-        Err(failed(ServiceError::REJECTED))
+        Err(failed(rejection))
     }
 
     /// Records an attempt's outcome in the table: the new login, or the rejection.
@@ -401,10 +407,11 @@ impl Logins {
         // The delay before the next retry is the time since the first rejection, so it doubles.
         let has_room =
             table.rejections.len() < REJECTIONS_MAX || table.rejections.contains_key(&id);
-        if has_room && matches!(outcome, Err(ServiceError::Unauthenticated(_))) {
+        if has_room && let Err(ServiceError::Unauthenticated(reason)) = outcome {
             let rejection = table.rejections.entry(id).or_insert(Rejection {
                 first: now,
                 retry: now,
+                reason,
             });
             rejection.retry = now + (now - rejection.first).max(RETRY_DELAY_MIN);
         }

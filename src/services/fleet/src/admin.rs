@@ -209,9 +209,10 @@ impl<R: Runtime> FleetAdmin<R> {
     async fn remove_users(&mut self, is_own: impl Fn(&str) -> bool + Copy) -> Result<()> {
         let client = self.producer.client();
         let mut acls = client.acls().await?;
+        // The broker would reject a DENY that matches nothing.
         let public: Vec<_> = acls
             .iter()
-            .filter(|acl| &*acl.principal == EVERYONE)
+            .filter(|acl| &*acl.principal == EVERYONE && acl.check_matchable().is_ok())
             .cloned()
             .collect();
 

@@ -17,11 +17,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use tailwater_metadata::MetadataImage;
 use tailwater_shards::{Instant, now, poll_began};
 
 use crate::memory::connection_usage::ConnectionUsage;
 use crate::net::balancer::ConnectionLoad;
 use crate::observability::shard_query::ConnectionInfo;
+use crate::security::revocation::Login;
 
 /// A command to a connection, in increasing severity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,6 +74,8 @@ pub(crate) struct ConnectionControl {
     pub(crate) spent: Cell<Duration>,
     /// The authenticated principal, for the admin API.
     user: RefCell<Arc<str>>,
+    /// What the authentication depends on, if that can be revoked.
+    pub(crate) login: RefCell<Option<Box<Login>>>,
     /// The connection's memory usage and I/O progress.
     pub(crate) usage: Rc<ConnectionUsage>,
     /// The connection's load on its shard, and any request to migrate.
@@ -84,6 +88,7 @@ pub(crate) struct DetachedControl {
     peer: Option<SocketAddr>,
     client: Arc<str>,
     user: Arc<str>,
+    login: Option<Box<Login>>,
     requests: u64,
     received: u64,
     sent: u64,
@@ -115,18 +120,20 @@ impl ConnectionControl {
             is_timed: Cell::new(false),
             spent: Cell::default(),
             user: RefCell::default(),
+            login: RefCell::default(),
             usage: Rc::default(),
             load: ConnectionLoad::default(),
         }
     }
 
-    /// Returns the state that the connection takes to another shard.
+    /// Removes and returns the state that the connection takes to another shard.
     pub(crate) fn detach(&self) -> DetachedControl {
         DetachedControl {
             opened: self.opened,
             peer: self.peer,
             client: Arc::clone(&self.client.borrow()),
-            user: Arc::clone(&self.user.borrow()),
+            user: self.user(),
+            login: self.login.take(),
             requests: self.requests.get(),
             received: self.received.get(),
             sent: self.sent.get(),
@@ -142,6 +149,7 @@ impl ConnectionControl {
             opened: detached.opened,
             client: RefCell::new(detached.client),
             user: RefCell::new(detached.user),
+            login: RefCell::new(detached.login),
             requests: Cell::new(detached.requests),
             received: Cell::new(detached.received),
             sent: Cell::new(detached.sent),
@@ -245,6 +253,16 @@ impl ConnectionControl {
         self.frame_bytes_max.set(usize::MAX);
     }
 
+    /// Returns the authenticated principal, which is empty before authentication.
+    pub(crate) fn user(&self) -> Arc<str> {
+        Arc::clone(&self.user.borrow())
+    }
+
+    /// Returns why the connection's credentials are no longer valid, or `None` if they still are.
+    pub(crate) fn revocation(&self, image: &MetadataImage) -> Option<&'static str> {
+        self.login.borrow_mut().as_mut()?.revocation(image)
+    }
+
     /// Returns the client's address, if it is known.
     pub(crate) fn peer(&self) -> Option<SocketAddr> {
         self.peer
@@ -256,7 +274,7 @@ impl ConnectionControl {
             shard,
             peer: self.peer,
             client: Arc::clone(&self.client.borrow()),
-            user: Arc::clone(&self.user.borrow()),
+            user: self.user(),
             open_for: at - self.opened,
             idle_for: self.idle_for(at),
             requests: self.requests.get(),

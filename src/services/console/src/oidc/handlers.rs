@@ -13,6 +13,7 @@ use axum::response::{IntoResponse, Redirect, Response};
 use maud::html;
 use tailwater_client::{SaslCredentials, now_ms};
 use tailwater_security::escape;
+use tailwater_security::oauth::UnknownGroups;
 use tailwater_service::{ConnectionPermit, Peer, SignInSource, limit_key, token_claims};
 use tokio::time::Instant;
 
@@ -212,7 +213,13 @@ fn broker_failure(
         && let Some(SaslCredentials::OAuthBearer(token)) = session.credentials()
     {
         status = StatusCode::UNAUTHORIZED;
-        reason = explain_rejected_token(&token.0);
+        reason = match UnknownGroups::in_message(&reason) {
+            Some(unknown) => format!(
+                "The broker rejected the provider's token, because {}.",
+                unknown.reason()
+            ),
+            None => explain_rejected_token(&token.0),
+        };
     }
 
     let user = escape::one_line(&session.principal);
@@ -220,7 +227,7 @@ fn broker_failure(
     page(console, next, status, &reason)
 }
 
-/// Says what to check. The broker does not tell a client why it rejects a token.
+/// Says what to check. The broker does not tell a client why a token is invalid.
 fn explain_rejected_token(token: &str) -> String {
     let Some(claims) = token_claims(token) else {
         return "The broker rejected the provider's access token, which is opaque and not a JWT. \

@@ -97,9 +97,14 @@ async fn acls(cx: &mut Context) -> Result<Html> {
         } else {
             Tone::Bad
         };
+        // Other tools can store an ACL that has no effect.
+        let permission = match acl.check_matchable() {
+            Ok(()) => Cell::badge(acl.permission.name(), tone),
+            Err(_) => Cell::text(&format!("{} (matches nothing)", acl.permission.name())),
+        };
         vec![
             Cell::text(&acl.principal),
-            Cell::badge(acl.permission.name(), tone),
+            permission,
             Cell::text(acl.operation.name()),
             Cell::text(acl.resource.name()),
             Cell::code(&acl.name),
@@ -159,7 +164,7 @@ fn acl_fields() -> Html {
             (choice("Resource", "resource", ResourceType::ALL, ResourceType::name, ResourceType::Topic))
             (choice("Pattern", "pattern", NamePattern::ALL, NamePattern::name, NamePattern::Literal))
         }
-        (form::optional("Resource name", "name", "a name, a prefix or *; empty for the cluster"))
+        (form::optional("Resource name", "name", "a name, a prefix without *, or * for all; empty for the cluster"))
     }
 }
 
