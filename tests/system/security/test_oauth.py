@@ -6,12 +6,17 @@ Each case names the principal that it must yield, or None if authentication must
 import base64
 import json
 import os
+import ssl
 import subprocess
 import time
+import urllib.error
+import urllib.request
 
 import pytest
 
+from system.harness.cluster import Standalone
 from system.harness.deployment import AUTHORIZER_CLASS
+from system.harness.ports import free_address, wait_for_port
 from system.harness.sasl import AUTHENTICATION_FAILED, SASL_AUTHENTICATE, Connection
 from system.harness.waiting import wait_until
 
@@ -315,3 +320,33 @@ def test_unknown_groups_are_rejected_while_roles_depend_on_groups(broker, addres
         assert connection.oauth(provider.token(**overage)) == 0
         set_roles("limited=Group:contractors")
         assert connection.input.read(1) == b""
+
+
+def test_service_gives_the_reason_for_unknown_groups_and_logs_denials(deploy, provider):
+    with deploy("oauth-service", Standalone) as broker:
+        registry = free_address()
+        settings = {
+            "sasl.enabled.mechanisms": "SCRAM-SHA-256,SCRAM-SHA-512,OAUTHBEARER",
+            "sasl.oauthbearer.jwks.endpoint.url": f"file://{provider.jwks}",
+            "sasl.oauthbearer.allow.unverified.audience": "true",
+            "sasl.oauthbearer.allow.unverified.issuer": "true",
+            "roles": "limited=Group:contractors",
+        }
+        broker.configure(settings).enable_secure_mode().start("--services", "registry", "--registry", registry)
+
+        def get(**claims):
+            headers = {"Authorization": f"Bearer {provider.token(**claims)}"}
+            request = urllib.request.Request(f"https://{registry}/subjects/payroll-value/versions", headers=headers)
+            with pytest.raises(urllib.error.HTTPError) as rejected:
+                urllib.request.urlopen(request, context=ssl.create_default_context(cafile=broker.ca), timeout=60)
+            with rejected.value as response:
+                return response.status, response.read().decode()
+
+        wait_for_port(broker.node.process, registry)
+        wait_until("the registry denies alice", lambda: get()[0] == 403)
+        broker.node.wait_for_log('authorization denied.*user="alice".*payroll.*service="registry"')
+
+        # The second response comes from the service's cache of rejections.
+        for _ in range(2):
+            status, body = get(hasgroups=True)
+            assert status == 401 and "omits its groups claim" in body
