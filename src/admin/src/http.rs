@@ -307,6 +307,9 @@ async fn readyz(State(state): State<Arc<BrokerState>>) -> Response {
 
 /// Responds like [`readyz`], but also fails until the node could take over from another node. A
 /// rolling restart waits for this endpoint before it stops the next node.
+///
+/// Partitions that reject writes are listed below `ready`, for `tailwater check ready`. They leave
+/// the status at 200, because a readiness probe would otherwise take every node out of service.
 async fn readyz_in_sync(State(state): State<Arc<BrokerState>>) -> Response {
     let response = readyz(State(Arc::clone(&state))).await;
     if response.status() != StatusCode::OK {
@@ -314,11 +317,31 @@ async fn readyz_in_sync(State(state): State<Arc<BrokerState>>) -> Response {
     }
 
     let message = match state.views().map(|views| (views.in_sync_wait)()) {
-        Some(None) => return response,
+        Some(None) => return format!("ready\n{}", unwritable_partitions(&state)).into_response(),
         Some(Some(reason)) => format!("{reason}\n"),
         None => "starting\n".to_owned(),
     };
     (StatusCode::SERVICE_UNAVAILABLE, message).into_response()
+}
+
+/// Returns a line for each kind of partition that this node knows to reject writes.
+fn unwritable_partitions(state: &BrokerState) -> String {
+    let gauges = state.views().map(|views| (views.cluster_gauges)());
+    let gauges = gauges.unwrap_or_default();
+
+    let mut lines = Vec::new();
+    for (gauge, label) in [
+        ("offline_partitions", "offline partitions"),
+        (
+            "under_min_isr_partitions",
+            "partitions below min.insync.replicas",
+        ),
+    ] {
+        if let Some(count @ 1..) = gauges[gauge].as_u64() {
+            lines.push(format!("{label}: {count}\n"));
+        }
+    }
+    lines.concat()
 }
 
 async fn slow_json(State(state): State<Arc<BrokerState>>) -> Response {

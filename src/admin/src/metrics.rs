@@ -364,9 +364,24 @@ fn queried_from_shards(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> 
 
 /// Encodes the gauges of a cluster node. A standalone broker has none.
 fn cluster(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result {
+    /// The gauges that only a controller keeps current. A node without one omits them, because
+    /// they would still say that all is well.
+    const NEED_CONTROLLER: [&str; 6] = [
+        "under_replicated_partitions",
+        "under_min_isr_partitions",
+        "replica_lag_max_records",
+        "offline_partitions",
+        "active_brokers",
+        "fenced_brokers",
+    ];
+
+    let is_stale = state.readiness() == Readiness::Fenced;
     let gauges = state.views().map(|views| (views.cluster_gauges)());
     let gauges = gauges.unwrap_or_default();
     for (name, help) in CLUSTER_GAUGES {
+        if is_stale && NEED_CONTROLLER.contains(&name) {
+            continue;
+        }
         if let Some(value) = gauges[name].as_i64() {
             let name = format!("tailwater_{name}");
             encode_single(out, &name, help, &ConstGauge::new(value))?;

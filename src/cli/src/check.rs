@@ -20,10 +20,11 @@ use tailwater_terminal::counted;
 use tailwater_terminal::table::Column;
 
 use crate::admin_api::{AdminApiClient, duration};
-use crate::cluster::{ExpectedBrokers, check_health};
+use crate::cluster::{ExpectedBrokers, NO_CONTROLLER, check_health, lacks_controller};
 use crate::deadline::{Deadline, TimedOut};
+use crate::groups::unmeasured_partitions;
 use crate::latency::seconds;
-use crate::nodes::{NodeArgs, query_brokers};
+use crate::nodes::{Node, NodeArgs, query_brokers};
 use crate::output::Output;
 use crate::unoptimized;
 
@@ -80,6 +81,9 @@ pub(crate) enum Check {
     /// The lag covers the partitions in which the group has committed an offset. An offset beyond
     /// the end of its partition is at least a WARNING, because it hides the lag. So are records
     /// that were deleted before the group consumed them, which do not count as lag.
+    ///
+    /// UNKNOWN: no threshold is reached, but a member has a partition with records and without a
+    /// committed offset.
     Lag {
         /// Consumer group
         group: String,
@@ -151,7 +155,8 @@ pub(crate) enum Check {
     /// Check that the broker is ready to serve clients
     Ready {
         /// Also require that the node's replicas are back in sync and that it can lead diskless
-        /// partitions, so that the next node can be restarted
+        /// partitions, so that the next node can be restarted. CRITICAL also if a partition is
+        /// offline, or is led by the node and below min.insync.replicas
         #[arg(long)]
         in_sync: bool,
         #[command(flatten)]
@@ -292,6 +297,7 @@ impl Check {
 /// Compares a group's total lag with the thresholds.
 fn check_lag(group: &str, bounds: Thresholds, target: &Target) -> anyhow::Result<Finding> {
     let mut client = target.connect()?;
+    anyhow::ensure!(!lacks_controller(&mut client), NO_CONTROLLER);
     let lags = block_on(client.lag(group))?;
     if lags.is_empty() {
         anyhow::bail!("group {group} has no committed offsets");
@@ -308,10 +314,25 @@ fn check_lag(group: &str, bounds: Thresholds, target: &Target) -> anyhow::Result
         return Ok(Finding::new(CRITICAL, message));
     }
 
+    // After a log was truncated or replaced, a group can be ahead of it. The lag is then 0 however
+    // many records the group has not read.
+    let ahead = lags.values().filter(|lag| lag.committed > lag.end).count();
+    let unmeasured = unmeasured_partitions(&mut client, group, &lags)?;
+    let is_exact = ahead == 0 && unmeasured == 0;
+
     let lag: i64 = lags.values().map(|lag| lag.offsets()).sum();
     let records = counted(lag, "record");
-    let message = format!("group {group} has a lag of {records}");
+    let message = if is_exact {
+        format!("group {group} has a lag of {records}")
+    } else {
+        format!("group {group} has an unknown lag of at least {records}")
+    };
     let mut findings = vec![Finding::new(bounds.exit_code(lag as f64), message)];
+    if unmeasured > 0 {
+        let partitions = counted(unmeasured, "assigned partition");
+        let message = format!("it has committed no offset in {partitions} with records");
+        findings.push(Finding::new(UNKNOWN, message));
+    }
 
     let skipped: i64 = lags.values().map(|lag| lag.skipped()).sum();
     if skipped > 0 {
@@ -323,9 +344,6 @@ fn check_lag(group: &str, bounds: Thresholds, target: &Target) -> anyhow::Result
         findings.push(Finding::new(WARNING, message));
     }
 
-    // After a log was truncated or replaced, a group can be ahead of it. The lag is then 0 however
-    // many records the group has not read.
-    let ahead = lags.values().filter(|lag| lag.committed > lag.end).count();
     if ahead > 0 {
         let message = format!(
             "its offset is beyond the end of {}: see `tailwater groups lag`",
@@ -333,7 +351,14 @@ fn check_lag(group: &str, bounds: Thresholds, target: &Target) -> anyhow::Result
         );
         findings.push(Finding::new(WARNING, message));
     }
-    Ok(combine(&findings, &format!("lag={lag}")))
+
+    // In performance data, `U` means unknown.
+    let value = if is_exact {
+        lag.to_string()
+    } else {
+        "U".to_owned()
+    };
+    Ok(combine(&findings, &format!("lag={value}")))
 }
 
 /// Compares the slowest broker's latency at `percentile` with the thresholds.
@@ -376,11 +401,7 @@ fn check_latency(
     }
 
     // Only completed requests have a latency, so a node that is stalled or fenced looks idle.
-    let unready = nodes.query(|node| {
-        let response = node.api.get("/readyz")?;
-        let reason = response.body.trim();
-        Ok((response.status != 200).then(|| format!("{} is not ready: {reason}", node.name())))
-    })?;
+    let unready = nodes.query(Node::why_unready)?;
     for message in unready.found.into_iter().flatten() {
         findings.push(Finding::new(UNKNOWN, message));
     }
@@ -490,6 +511,16 @@ fn check_ready(in_sync: bool, admin_api: &AdminApiClient) -> anyhow::Result<Find
     };
     let response = admin_api.get(path)?;
     let text = response.body.trim();
+
+    // Further lines count the partitions that reject writes, although the node itself is ready.
+    if let Some(partitions) = text.strip_prefix("ready\n") {
+        let partitions = partitions.replace('\n', "; ");
+        let message = format!(
+            "the node is in sync, but writes fail; {partitions}; see `tailwater cluster status`"
+        );
+        return Ok(Finding::new(CRITICAL, message));
+    }
+
     let code = match response.status {
         // Require the body, because another HTTP server may respond with 200 to any path.
         200 if text == "ready" => OK,

@@ -165,9 +165,39 @@ fn parse_topics<'a>(
     Ok(selections)
 }
 
+/// Rejects a number that is too small to be meant as Unix milliseconds, such as Unix seconds or
+/// `20260115`. It would be a time before 1974, and so would reset the group to the start.
+fn check_milliseconds(time: &str) -> Result<(), Usage> {
+    if matches!(time.parse::<u64>(), Ok(1..100_000_000_000)) {
+        return Err(Usage(format!(
+            "invalid time `{time}`: a number is in Unix milliseconds, and this one is before 1974; \
+             write a time such as 2026-01-15T14:30"
+        )));
+    }
+    Ok(())
+}
+
+/// Says in words how the command has understood the new position.
+fn describe_position(position: OffsetSpec) -> String {
+    match position {
+        OffsetSpec::Start => "the start of the log".to_owned(),
+        OffsetSpec::End => "the end of the log".to_owned(),
+        OffsetSpec::Offset(offset) => format!("offset {offset}"),
+        OffsetSpec::BeforeEnd(count) => format!("the committed offset minus {count}"),
+        OffsetSpec::AfterStart(count) => format!("the committed offset plus {count}"),
+        OffsetSpec::At(ms) => {
+            let time = Timestamp::from_millisecond(ms).unwrap_or(Timestamp::MAX);
+            format!("the first record at or after {time}, or else the end of the log")
+        }
+    }
+}
+
 impl ResetTarget {
     fn parse(&self) -> Result<OffsetSpec, Usage> {
         if let Some(to) = &self.to {
+            if let Some(time) = to.strip_prefix('@') {
+                check_milliseconds(time)?;
+            }
             return match Range::parse(to, &ZonedDateTime::now())? {
                 Range { from, to: None } => Ok(from),
                 _ => Err(Usage(
@@ -177,6 +207,7 @@ impl ResetTarget {
         }
 
         if let Some(time) = &self.to_datetime {
+            check_milliseconds(time)?;
             let now = Timestamp::now().to_zoned_datetime(TimeZone::UTC);
             return times::parse_time(time, &now).map(OffsetSpec::At);
         }
@@ -227,6 +258,7 @@ impl Reset {
             _ => Committed::new(),
         };
 
+        let mut outside_count: usize = 0;
         let change = |(partition, current_offset): (TopicPartition, i64)| {
             let first = first[&partition];
             let end = end[&partition];
@@ -245,13 +277,22 @@ impl Reset {
                 OffsetSpec::AfterStart(count) => base.saturating_add_unsigned(count),
                 OffsetSpec::At(_) => timed[&partition],
             };
+            let new_offset = requested.clamp(first, end);
+            outside_count += usize::from(new_offset != requested);
             OffsetChange {
                 partition,
                 current_offset,
-                new_offset: requested.clamp(first, end),
+                new_offset,
             }
         };
-        Ok(current.into_iter().map(change).collect())
+        let changes = current.into_iter().map(change).collect();
+
+        notice!("new position: {}", describe_position(to));
+        if outside_count > 0 {
+            let partitions = counted(outside_count, "partition");
+            notice!("warning: that is outside the log in {partitions}; using the nearest offset");
+        }
+        Ok(changes)
     }
 
     pub(crate) fn run(&self) -> anyhow::Result<()> {

@@ -12,7 +12,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use tailwater_client::{
-    Committed, Consumer, Group, Lag, OffsetLookup, OffsetQuery, TopicPartition, block_on, now_ms,
+    Committed, Consumer, Group, Lag, Listed, OffsetLookup, OffsetQuery, TopicPartition, block_on,
+    now_ms,
 };
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::notice;
@@ -116,7 +117,10 @@ const DESCRIBED: [Column; 10] = [
     Column("partition", "partition number"),
     Column("committed_offset", "offset at which the group resumes"),
     Column("log_end_offset", "offset of the next record to be written"),
-    Column("lag", "number of offsets that remain to be consumed"),
+    Column(
+        "lag",
+        "number of offsets that remain to be consumed, or null if unknown",
+    ),
     SKIPPED,
     Column(
         "client",
@@ -147,7 +151,10 @@ const LAG: [Column; 7] = [
     Column("partition", "partition number"),
     Column("committed_offset", "offset at which the group resumes"),
     Column("log_end_offset", "offset of the next record to be written"),
-    Column("lag", "number of offsets that remain to be consumed"),
+    Column(
+        "lag",
+        "number of offsets that remain to be consumed, or null if unknown",
+    ),
     Column(
         "lag_seconds",
         "age of the oldest unconsumed record, in seconds",
@@ -177,6 +184,49 @@ pub(crate) fn offsets(
         .collect();
     let found = block_on(client.offsets_or_end(&wanted))?;
     Ok(partitions.keys().cloned().zip(found).collect())
+}
+
+/// Returns a partition's lag, or `None` if the committed offset is beyond the end of the log. The
+/// log was then truncated or replaced, and the offset says nothing about what the group has read.
+pub(crate) fn known_lag(lag: Lag) -> Option<i64> {
+    (lag.committed <= lag.end).then(|| lag.offsets())
+}
+
+/// Counts the partitions that a consumer group's members have and that are not empty, but whose lag
+/// is not in `lags` because the group has not committed there.
+pub(crate) fn unmeasured_partitions(
+    client: &mut BlockingClient,
+    group: &str,
+    lags: &BTreeMap<TopicPartition, Lag>,
+) -> anyhow::Result<usize> {
+    let group = block_on(client.describe_group(group))?;
+    if group.is_share_group() {
+        return Ok(0);
+    }
+
+    let assigned = group.members.into_iter().flat_map(|member| member.assigned);
+    let uncommitted: Committed = assigned
+        .filter(|partition| !lags.contains_key(partition))
+        .map(|partition| (partition, NO_OFFSET))
+        .collect();
+    let starts = offsets(client, &uncommitted, OffsetQuery::Earliest)?;
+    let ends = offsets(client, &uncommitted, OffsetQuery::HighWatermark)?;
+    let bounds = starts.values().zip(ends.values());
+    Ok(bounds.filter(|(start, end)| start < end).count())
+}
+
+/// Lists the groups. Warns if some have no coordinator, because no broker lists those.
+fn list_groups(client: &mut BlockingClient) -> anyhow::Result<Vec<Listed>> {
+    const OFFSETS_TOPIC: &str = "__consumer_offsets";
+    let groups = block_on(client.list_groups())?;
+    if block_on(client.fenced_brokers()).is_ok_and(|fenced| !fenced.is_empty()) {
+        let cluster = block_on(client.describe(Some(&[OFFSETS_TOPIC])))?;
+        let mut partitions = cluster.topics.values().flat_map(|topic| &topic.partitions);
+        if partitions.any(|partition| partition.leader.is_none()) {
+            notice!("warning: groups may be missing, because {OFFSETS_TOPIC} is partly offline");
+        }
+    }
+    Ok(groups)
 }
 
 /// Returns the age in seconds of the oldest unconsumed record, for each partition that has one.
@@ -227,7 +277,7 @@ impl Groups {
                 let rows = |client: &mut BlockingClient| {
                     let groups = match owner {
                         Some(owner) => owners::owned_groups(client, owner)?,
-                        None => block_on(client.list_groups())?,
+                        None => list_groups(client)?,
                     };
                     let rows = groups.into_iter().map(|group| {
                         vec![json!(group.group), json!(group.state), json!(group.kind)]
@@ -254,7 +304,7 @@ fn rows_of_all_groups(
     const GROUP_ID_NOT_FOUND: i16 = 69;
     let code = |error: &anyhow::Error| error.downcast_ref::<tailwater_client::Error>()?.code();
     let mut rows = Vec::new();
-    for listed in block_on(client.list_groups())? {
+    for listed in list_groups(client)? {
         match rows_of(client, &listed.group) {
             Err(error) if code(&error) == Some(GROUP_ID_NOT_FOUND) => {}
             found => rows.extend(found?),
@@ -356,7 +406,7 @@ fn describe_partitions(
             json!(partition.partition),
             json!(committed),
             json!(end),
-            json!(lag.map(Lag::offsets)),
+            json!(lag.and_then(known_lag)),
             json!(lag.map(Lag::skipped)),
             json!(owner.map(|member| &member.client_id)),
             json!(owner.map(|member| member.host.trim_start_matches('/'))),
@@ -380,7 +430,7 @@ impl Describe {
             return Ok(None);
         }
 
-        let mut client = self.cluster_args.target.connect()?;
+        let mut client = self.cluster_args.connect()?;
         let mut groups = Vec::new();
         for name in &self.groups {
             let group = block_on(client.describe_group(name))?;
@@ -473,7 +523,7 @@ impl ShowLag {
                 json!(topic_partition.partition),
                 json!(lag.committed),
                 json!(lag.end),
-                json!(lag.offsets()),
+                json!(known_lag(*lag)),
                 json!(lag_seconds.get(topic_partition)),
                 json!(lag.skipped()),
             ];

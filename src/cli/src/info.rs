@@ -10,6 +10,7 @@ use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::notice;
 use tailwater_terminal::table::{Column, Row};
 
+use crate::cluster::lacks_controller;
 use crate::nodes::query_brokers;
 use crate::output::ClusterArgs;
 
@@ -52,6 +53,7 @@ impl Info {
 
     fn rows(&self, client: &mut BlockingClient) -> anyhow::Result<Vec<Row>> {
         let cluster = block_on(client.describe(None))?;
+        let controller = cluster.controller.filter(|_| !lacks_controller(client));
         let runtimes = self.runtimes(&cluster)?;
 
         let mut rows = Vec::new();
@@ -62,7 +64,7 @@ impl Info {
                 json!(id),
                 json!(broker.addr.to_string()),
                 json!(broker.rack),
-                json!(cluster.controller == Some(*id)),
+                json!(controller == Some(*id)),
                 json!(leads.count()),
                 json!(cluster.id),
             ];

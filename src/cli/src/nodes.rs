@@ -149,6 +149,16 @@ impl Node {
             .map_or_else(|| self.api.address(), |id| format!("broker {id}"))
     }
 
+    /// Returns a sentence with the reason if the node says that it does not serve clients.
+    pub(crate) fn why_unready(&self) -> anyhow::Result<Option<String>> {
+        const SERVICE_UNAVAILABLE: i32 = 503;
+        let response = self.api.get("/readyz")?;
+        let reason = response.body.trim();
+        let is_unready = response.status == SERVICE_UNAVAILABLE;
+        Ok(is_unready
+            .then(|| format!("{} is not ready, so writes may fail: {reason}", self.name())))
+    }
+
     /// Returns the objects in the array `field` of the response to `path`, each with this node's ID
     /// as `broker`.
     pub(crate) fn list(&self, path: &str, field: &str) -> anyhow::Result<Vec<Value>> {

@@ -12,6 +12,8 @@ use tailwater_settings::client::{BlockingClient, Target};
 use tailwater_terminal::table::{Column, Row, table};
 use tailwater_terminal::{TerminalSafe, Usage};
 
+use crate::cluster::warn_without_controller;
+
 /// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
@@ -49,6 +51,13 @@ pub(crate) struct ClusterArgs {
 }
 
 impl ClusterArgs {
+    /// Connects, and warns if what the cluster reports may be stale.
+    pub(crate) fn connect(&self) -> anyhow::Result<BlockingClient> {
+        let mut client = self.target.connect()?;
+        warn_without_controller(&mut client);
+        Ok(client)
+    }
+
     /// Connects, computes the rows and prints them. Returns the client for follow-up requests, or
     /// `None` with `--format help`.
     pub(crate) fn query(
@@ -61,7 +70,7 @@ impl ClusterArgs {
             return Ok(None);
         }
 
-        let mut client = self.target.connect()?;
+        let mut client = self.connect()?;
         let rows = rows(&mut client)?;
         self.output.print(columns, rows)?;
         Ok(Some(client))
@@ -78,7 +87,7 @@ impl ClusterArgs {
             return self.query(columns, rows);
         }
 
-        let mut client = self.target.connect()?;
+        let mut client = self.connect()?;
         let rows = rows(&mut client)?;
         if !rows.is_empty() {
             self.output.print(columns, rows)?;
@@ -105,7 +114,7 @@ impl ClusterArgs {
         let rows = if self.output.is_help() {
             Vec::new()
         } else {
-            rows(&mut self.target.connect()?)?
+            rows(&mut self.connect()?)?
         };
         let count = rows.first().map_or(columns.len(), Vec::len);
         self.print(&columns[..count], rows)

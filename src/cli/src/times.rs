@@ -31,6 +31,11 @@ pub(crate) fn parse_time(text: &str, now: &ZonedDateTime) -> Result<i64, Usage> 
     if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
         return text.parse().map_err(|_| invalid());
     }
+    if text.contains('[') {
+        // The parsers below would accept a time zone such as `[Europe/Berlin]`, but ignore it.
+        let at: ZonedDateTime = text.parse().map_err(|_| invalid())?;
+        return Ok(ms(&at));
+    }
     if let Ok(at) = text.parse::<Timestamp>() {
         return Ok(at.as_millisecond());
     }
@@ -67,6 +72,10 @@ mod tests {
         assert_eq!(at("yesterday"), "2026-02-28T23:00:00.000Z");
         assert_eq!(at("2026-01-15T14:30"), "2026-01-15T13:30:00.000Z");
         assert_eq!(at("2026-01-15T14:30Z"), "2026-01-15T14:30:00.000Z");
+        assert_eq!(
+            at("2026-01-15T14:30[Asia/Tokyo]"),
+            "2026-01-15T05:30:00.000Z"
+        );
         assert_eq!(at("1700000000000"), "2023-11-14T22:13:20.000Z");
         for invalid in ["", "-", "soon", "2026-13-01", "--5m"] {
             assert!(parse_time(invalid, &now).is_err(), "{invalid}");

@@ -126,6 +126,12 @@ impl Broker {
             .is_quorum_down
     }
 
+    /// Returns whether this broker is a cluster node that no active controller informs. Its
+    /// leaders and ISRs may then be stale, and none of them can change.
+    pub fn lacks_controller(&self) -> bool {
+        !self.inner.replica_manager.context.has_controller() || self.is_quorum_down()
+    }
+
     /// Makes all shards acknowledge acks=1 before the commit only while `lease` holds.
     pub async fn require_lease(&self, lease: Lease) {
         let require = async move |broker: &Rc<BrokerShard>| {

@@ -192,7 +192,7 @@ fn row(job: &Job) -> Row {
     // A job that reads a database reports its lag in bytes of the log, unless it lags in offsets.
     let lag = match source {
         Some(source) if status.lag() == 0 => json!(source.lag_bytes()),
-        _ => json!(status.lag()),
+        _ => json!(status.known_lag()),
     };
 
     vec![

@@ -6,6 +6,7 @@ use clap::Args;
 use tailwater_settings::client::Target;
 use tailwater_terminal::counted;
 
+use super::controller::{NO_CONTROLLER, lacks_controller};
 use super::snapshot::Snapshot;
 use crate::check::{CRITICAL, Finding, OK};
 
@@ -24,7 +25,13 @@ pub(crate) struct ExpectedBrokers {
 impl ExpectedBrokers {
     /// Returns the check's exit code and message.
     pub(crate) fn check(&self, target: &Target) -> anyhow::Result<Finding> {
-        let snapshot = Snapshot::read(&mut target.connect()?)?;
+        // Without a controller, no broker is fenced, however long it has been down.
+        let mut client = target.connect()?;
+        if lacks_controller(&mut client) {
+            return Ok(Finding::new(CRITICAL, NO_CONTROLLER));
+        }
+
+        let snapshot = Snapshot::read(&mut client)?;
         let mut findings = Vec::new();
         for id in &self.running {
             // The metadata lists a fenced broker for a few more seconds.

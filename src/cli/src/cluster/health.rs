@@ -4,9 +4,7 @@
 //! unfenced broker: what that broker says about itself. Each problem in the report becomes a
 //! [`Finding`], and the worst finding decides the exit code.
 //!
-//! The *bucket* is the object store of tiered storage, and a *diskless* partition writes its
-//! records directly to the bucket. A *damaged* partition has unreadable records and no intact
-//! replica in sync.
+//! A *damaged* partition has unreadable records and no intact replica in sync.
 
 use std::time::Duration;
 
@@ -28,33 +26,6 @@ const PROBLEMS: [(Problem, u8); 4] = [
     (Problem::Offline, CRITICAL),
     (Problem::UnderMinIsr, CRITICAL),
     (Problem::UnderReplicated, WARNING),
-];
-
-/// The problems that brokers report, with their severity and their text. `JournalStalled` means
-/// that diskless partitions cannot write to the bucket. `TakeoverPending` means that a new leader
-/// has not yet loaded such partitions from the bucket.
-const BROKER_PROBLEMS: [(BrokerProblem, u8, &str); 9] = [
-    (
-        BrokerProblem::JournalStalled,
-        CRITICAL,
-        "stalled diskless partitions",
-    ),
-    (
-        BrokerProblem::TakeoverPending,
-        CRITICAL,
-        "unavailable diskless partitions",
-    ),
-    (BrokerProblem::DiskFull, CRITICAL, "full disk"),
-    (BrokerProblem::BucketConflict, CRITICAL, "bucket conflict"),
-    (BrokerProblem::BucketFailing, WARNING, "bucket errors"),
-    (BrokerProblem::BucketDetached, WARNING, "detached bucket"),
-    (BrokerProblem::BalancerBlocked, WARNING, "blocked balancer"),
-    (BrokerProblem::ClockSkewed, WARNING, "skewed clock"),
-    (
-        BrokerProblem::ClockUnconfirmed,
-        WARNING,
-        "unconfirmed clock",
-    ),
 ];
 
 /// The smallest quorum that survives a failure.
@@ -117,10 +88,11 @@ pub(crate) fn check_health(target: &Target, timeout: Duration) -> anyhow::Result
         format!("{}; see {help}", texts.join("; "))
     };
 
-    // Append the counts as Nagios performance data, which follows a `|`.
-    let counts = report
-        .counts()
-        .map(|(name, count)| format!("{name}={count}"));
+    // Append the counts as Nagios performance data, which follows a `|`. `U` means unknown.
+    let counts = report.counts().map(|(name, count)| match count {
+        Some(count) => format!("{name}={count}"),
+        None => format!("{name}=U"),
+    });
     Ok(Finding::new(
         code,
         format!("{summary} | {}", counts.join(" ")),
@@ -137,8 +109,14 @@ fn is_outage(error: &Error) -> bool {
 /// Returns the problems of the brokers and the quorum, and what could not be checked.
 fn broker_findings(report: &Report) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (problem, code, text) in BROKER_PROBLEMS {
+    for problem in BrokerProblem::ALL {
         if let Some(brokers) = report.brokers_with(problem) {
+            let code = if problem.fails_writes() {
+                CRITICAL
+            } else {
+                WARNING
+            };
+            let text = problem.summary();
             findings.push(Finding::new(code, format!("{text} on {brokers}")));
         }
     }

@@ -6,6 +6,7 @@
 mod balancer;
 mod brokers;
 mod bucket;
+mod controller;
 mod expected;
 mod health;
 mod link_health;
@@ -23,6 +24,7 @@ use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::notice;
 
 pub use self::brokers::{is_cordoned, set_cordoned};
+pub(crate) use self::controller::{NO_CONTROLLER, lacks_controller, warn_without_controller};
 pub(crate) use self::expected::ExpectedBrokers;
 pub(crate) use self::health::check_health;
 pub use self::mover::advance_moves;

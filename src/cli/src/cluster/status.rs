@@ -24,6 +24,7 @@ use tailwater_settings::client::{BlockingClient, Target};
 use tailwater_terminal::notice;
 use tailwater_terminal::table::{Column, Row};
 
+use super::controller::{self, NO_CONTROLLER};
 use super::snapshot::{CORDONED, MAINTENANCE, Snapshot, without};
 use crate::output::{Output, Section};
 
@@ -106,7 +107,7 @@ const SUMMARY: [Column; 8] = [
     Column(
         "under_min_isr",
         "number of partitions that have a leader, and fewer in-sync replicas than \
-         min.insync.replicas",
+         min.insync.replicas; null if that setting cannot be read",
     ),
     Column("offline", "number of partitions without a leader"),
     Column(
@@ -417,23 +418,28 @@ impl Report {
         });
 
         // Without a controller, failed brokers stay in the metadata.
-        let lacks_controller = quorum.as_ref().is_err_and(Error::is_retriable);
+        let lacks_controller = quorum.as_ref().is_err_and(|error| {
+            // A user who may not describe the quorum can still ask the broker.
+            error.is_retriable() || controller::lacks_controller(&mut client)
+        });
         if lacks_controller {
             discount_unreachable(&mut snapshot, &probes);
         }
         let min_isr = read_min_isr(&mut client, &snapshot);
 
-        let quorum_warning = if lacks_controller {
-            "no active controller, so writes may block, and LEADER may be a replica that only \
-             serves reads; start a majority of the voters, or see `tailwater cluster recover \
-             --help`"
+        let quorum = if lacks_controller {
+            notice!(
+                "warning: {NO_CONTROLLER}; LEADER may be a replica that only serves reads; start a \
+                 majority of the voters, or see `tailwater cluster recover --help`"
+            );
+            None
         } else {
-            "the controller is unknown"
+            or_warn(quorum, "the controller is unknown")
         };
         let report = Self {
             lacks_controller,
-            is_complete: quorum.is_ok() && has_reassignments && min_isr.is_some(),
-            quorum: or_warn(quorum, quorum_warning),
+            is_complete: quorum.is_some() && has_reassignments && min_isr.is_some(),
+            quorum,
             snapshot,
             probes,
             min_isr: min_isr.unwrap_or_default(),
@@ -548,8 +554,8 @@ impl Report {
     }
 
     /// Returns the summary's numbers of unhealthy partitions, by column. As in Kafka, one partition
-    /// can count in several.
-    pub(super) fn counts(&self) -> [(&'static str, usize); 4] {
+    /// can count in several. A number is `None` if it is unknown.
+    pub(super) fn counts(&self) -> [(&'static str, Option<usize>); 4] {
         let problems = self.problems();
         let count = |problem| {
             problems
@@ -560,14 +566,19 @@ impl Report {
         let offline = problems
             .iter()
             .filter(|found| found.partition.leader.is_none());
+        let knows_min_isr = problems.iter().all(|found| {
+            found.problem != Problem::UnderReplicated
+                || self.min_isr.contains_key(&*found.name.topic)
+        });
+        let under_min_isr = count(Problem::UnderMinIsr);
         [
             (
                 "under_replicated",
-                count(Problem::UnderReplicated) + count(Problem::UnderMinIsr),
+                Some(count(Problem::UnderReplicated) + under_min_isr),
             ),
-            ("under_min_isr", count(Problem::UnderMinIsr)),
-            ("offline", offline.count()),
-            ("damaged", count(Problem::Damaged)),
+            ("under_min_isr", knows_min_isr.then_some(under_min_isr)),
+            ("offline", Some(offline.count())),
+            ("damaged", Some(count(Problem::Damaged))),
         ]
     }
 

@@ -24,6 +24,7 @@ use tailwater_terminal::notice;
 
 use super::nodes::NodeArgs;
 use super::output::Output;
+use crate::cluster::warn_without_controller;
 use crate::{shard_moves, unoptimized};
 use views::{Source, View};
 
@@ -101,6 +102,9 @@ impl Top {
         // admin API.
         if view.needs_admin_api() {
             unoptimized::warn_of_nodes(&*source.nodes()?);
+        } else {
+            // Without a controller, the query may wait for a failed broker until it times out.
+            warn_without_controller(&mut self.target.connect()?);
         }
         if self.once {
             return self.print_table(&source, view);

@@ -15,11 +15,12 @@ use anyhow::Context as _;
 use clap::ValueEnum;
 use serde_json::{Value, json};
 use tailwater_client::{block_on, now_ms};
-use tailwater_settings::client::Target;
+use tailwater_settings::client::{BlockingClient, Target};
 use tailwater_terminal::table::{Column, Row};
 
 use super::record_ages::RecordAges;
 use crate::admin_api::{longest, shard_values, us};
+use crate::cluster::{NO_CONTROLLER, lacks_controller};
 use crate::groups;
 use crate::nodes::{Node, NodeArgs, Nodes, Partial};
 use crate::{shard_moves, unoptimized};
@@ -170,7 +171,7 @@ const CLIENTS: [Column; 6] = [
 const GROUPS: [Column; 6] = [
     Column("group", "group ID"),
     Column("state", "group state: Stable, Empty, ..."),
-    Column("lag", "total lag, in offsets"),
+    Column("lag", "total lag in offsets, or null if unknown"),
     Column(
         "lag_seconds",
         "age of the oldest unconsumed record, in seconds; refreshed at least every 30 s while the \
@@ -275,41 +276,51 @@ impl Source {
     pub(super) fn rows(&self, view: View) -> anyhow::Result<Partial<Row>> {
         Ok(match view {
             View::Shard => self
-                .nodes()?
                 .query(|node| self.shards(node))?
                 .map(|all| all.concat()),
             View::Stage => self
-                .nodes()?
                 .query(|node| self.stages(node))?
                 .map(|all| all.concat()),
             View::Topic => self
-                .nodes()?
                 .query(replicas)?
                 .map(|all| topic_rows(&merge_replicas(all))),
             View::Partition => self
-                .nodes()?
                 .query(replicas)?
                 .map(|all| partition_rows(&merge_replicas(all))),
-            View::Client => self
-                .nodes()?
-                .query(ClientActivity::of)?
-                .map(|all| client_rows(&all)),
-            View::Group => Partial {
-                found: self.groups()?,
-                missing: Vec::new(),
-            },
-            View::Move => Partial {
-                found: self.moves()?,
-                missing: Vec::new(),
-            },
+            View::Client => self.query(ClientActivity::of)?.map(|all| client_rows(&all)),
+            View::Group => self.query_kafka(|client| self.groups(client))?,
+            View::Move => self.query_kafka(moves)?,
         })
+    }
+
+    /// Runs `query` for all nodes. A node that is not ready looks idle, so the result also names
+    /// those nodes, before the ones that did not respond.
+    fn query<T: Send>(
+        &self,
+        query: impl Fn(&Node) -> anyhow::Result<T> + Sync,
+    ) -> anyhow::Result<Partial<T>> {
+        let nodes = self.nodes()?;
+        let all = nodes.query(|node| Ok((query(node)?, node.why_unready()?)))?;
+        let (found, unready): (Vec<_>, Vec<_>) = all.found.into_iter().unzip();
+        let missing = unready.into_iter().flatten().chain(all.missing).collect();
+        Ok(Partial { found, missing })
+    }
+
+    /// Runs `query` over the Kafka protocol. The result also says if the cluster has no controller.
+    fn query_kafka(
+        &self,
+        query: impl FnOnce(&mut BlockingClient) -> anyhow::Result<Rows>,
+    ) -> anyhow::Result<Partial<Row>> {
+        let mut client = self.target.connect()?;
+        let found = query(&mut client)?;
+        let warning = lacks_controller(&mut client).then(|| NO_CONTROLLER.to_owned());
+        let missing = Vec::from_iter(warning);
+        Ok(Partial { found, missing })
     }
 
     /// Measures the totals, which takes one second.
     pub(super) fn sample(&self) -> anyhow::Result<Sample> {
-        let all = self
-            .nodes()?
-            .query(|node| Ok((replicas(node)?, self.latency(node, None)?)))?;
+        let all = self.query(|node| Ok((replicas(node)?, self.latency(node, None)?)))?;
         let (replicas, latencies): (Vec<_>, Vec<_>) = all.found.into_iter().unzip();
         let partitions = merge_replicas(replicas);
 
@@ -435,16 +446,8 @@ impl Source {
             .collect())
     }
 
-    /// Returns one row for each recent move between shards, newest first.
-    fn moves(&self) -> anyhow::Result<Rows> {
-        let mut client = self.target.connect()?;
-        let moves = block_on(client.shard_moves())?.context(shard_moves::NOT_REPORTED)?;
-        Ok(shard_moves::rows(&moves))
-    }
-
     /// Returns one row of [`GROUPS`] for each group, highest lag first.
-    fn groups(&self) -> anyhow::Result<Rows> {
-        let mut client = self.target.connect()?;
+    fn groups(&self, client: &mut BlockingClient) -> anyhow::Result<Rows> {
         let mut rows = Rows::new();
         let groups = block_on(client.list_groups())?;
 
@@ -460,10 +463,13 @@ impl Source {
             let oldest_age_s = ages.oldest(&groups::lagging(&lag), now_ms, |due| {
                 groups::timestamps_at(self.target.connect()?, due)
             })?;
+
+            // A group without committed offsets has an unknown lag, and not none.
+            let total: Option<i64> = lag.values().copied().map(groups::known_lag).sum();
             rows.push(vec![
                 json!(group.group),
                 json!(group.state),
-                json!(lag.values().map(|lag| lag.offsets()).sum::<i64>()),
+                json!(total.filter(|_| !lag.is_empty())),
                 json!(oldest_age_s),
                 json!(lag.len()),
                 json!(lag.values().map(|lag| lag.skipped()).sum::<i64>()),
@@ -474,6 +480,12 @@ impl Source {
         rows.sort_by_key(|row| std::cmp::Reverse(row[2].as_i64()));
         Ok(rows)
     }
+}
+
+/// Returns one row for each recent move between shards, newest first.
+fn moves(client: &mut BlockingClient) -> anyhow::Result<Rows> {
+    let moves = block_on(client.shard_moves())?.context(shard_moves::NOT_REPORTED)?;
+    Ok(shard_moves::rows(&moves))
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

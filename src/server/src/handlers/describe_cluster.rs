@@ -1,10 +1,14 @@
 //! Handles DescribeCluster (KIP-700): returns the cluster ID, a controller, and the brokers with
 //! their addresses on the client's listener. A request for the controllers' endpoints (KIP-919) is
 //! rejected, as on a Kafka broker.
+//!
+//! A node without an active controller names none. Every user may send this request, so that is how
+//! tools learn that the metadata is stale. Metadata still names a controller, because clients send
+//! their admin requests there.
 
 use tailwater_wire::Response;
 use tailwater_wire::messages::describe_cluster_response::DescribeClusterBroker;
-use tailwater_wire::messages::{DescribeClusterRequest, DescribeClusterResponse};
+use tailwater_wire::messages::{BrokerId, DescribeClusterRequest, DescribeClusterResponse};
 
 use super::common::{broker_id, text};
 use crate::config::advertised_brokers::Node;
@@ -14,6 +18,8 @@ use crate::shard::Shard;
 /// The endpoint types that a request can ask for.
 const BROKERS: i8 = 1;
 const CONTROLLERS: i8 = 2;
+
+const NO_CONTROLLER: BrokerId = BrokerId(-1);
 
 /// Kafka error codes that only this API uses.
 const MISMATCHED_ENDPOINT_TYPE: i16 = 114;
@@ -40,11 +46,17 @@ pub(crate) fn handle(
         request.endpoint_type
     };
 
+    let controller = if shard.broker.lacks_controller() {
+        NO_CONTROLLER
+    } else {
+        shard.advertised_controller(&live)
+    };
+
     let response = DescribeClusterResponse::default();
     Response::DescribeCluster(match requested {
         BROKERS => response
             .with_cluster_id(shard.advertised_cluster_id(&image))
-            .with_controller_id(shard.advertised_controller(&live))
+            .with_controller_id(controller)
             .with_brokers(brokers)
             .with_cluster_authorized_operations(
                 context

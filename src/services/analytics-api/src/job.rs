@@ -496,6 +496,14 @@ impl JobStatus {
             .map(PartitionProgress::lag)
             .fold(0, i64::saturating_add)
     }
+
+    /// Returns [`Self::lag`] for display, or `None` if it is unknown. Only a running job follows
+    /// the ends of its partitions, so the lag of another job is a lower bound, and 0 says nothing.
+    #[must_use]
+    pub fn known_lag(&self) -> Option<i64> {
+        let is_current = self.state == JobState::Running && !self.partitions.is_empty();
+        Some(self.lag()).filter(|lag| is_current || *lag > 0)
+    }
 }
 
 /// The partitions in which retention or compaction has removed the last record that a job read.
