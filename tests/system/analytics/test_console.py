@@ -184,3 +184,22 @@ def test_console_with_masks_hides_the_errors_of_jobs(broker, service, visitor, s
     assert "offset 3" in visitor.get("/sink?name=quoting")
     page = start_console("--console-mask", "other:n").get("/sink?name=quoting")
     assert "offset 3" not in page and "may quote a field" in page
+
+
+def test_confirmation_spares_a_job_that_was_created_again(broker, start_console):
+    def plan(form, **fields):
+        csrf = field(visitor.get("/brokers"), "csrf")
+        page = visitor.get(f"/changes/{form}", 200, {"csrf": csrf, "kind": "sink", "name": "reborn", **fields})
+        return {"csrf": csrf, "id": field(page, "id")}
+
+    def create(directory):
+        settings = {"topic": "orders", "format": "parquet", "location": f"{broker.work}/{directory}"}
+        visitor.get("/confirm", 303, plan("create-job", **settings))
+
+    visitor = start_console()
+    create("first")
+    outdated = plan("delete-job")
+    visitor.get("/confirm", 303, plan("delete-job"))
+    create("second")
+    assert "created again" in visitor.get("/confirm", 409, outdated)
+    visitor.get("/confirm", 303, plan("delete-job"))

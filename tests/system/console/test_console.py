@@ -422,6 +422,16 @@ def test_broker_authorizes_each_user(site):
         "name": "inbox",
     }
     site.create("inbox", 1)
+    for slip, cause in [
+        ({"name": "in*"}, "is not a wildcard"),
+        ({"name": "in*", "resource": "GROUP", "operation": "READ"}, "is not a wildcard"),
+        ({"name": "*", "pattern": "PREFIXED"}, "must not end with"),
+        ({"name": "inbox "}, "ends with a space"),
+        ({"principal": "user:alice"}, "exactly that case"),
+        ({"host": "localhost"}, "IP address"),
+        ({"resource": "GROUP"}, "no such operation"),
+    ]:
+        assert cause in site.open.change("create-acl", 400, **(acl | slip))
     site.open.change("create-acl", **acl)
     alice.shows("/topics", "inbox")
     alice.change("produce", topic="inbox", value="confidential")

@@ -184,11 +184,12 @@ def test_purge_deletes_only_the_confirmed_offsets(site):
     planned = site.open.plan("purge-topic", topic="purged")
     site.cli.run("topics", "delete", "purged", "-y")
     site.create("purged", 2)
-    assert "created again" in site.open.get("/confirm", 404, {**planned, "challenge": "purged"})
+    assert "created again" in site.open.get("/confirm", 409, {**planned, "challenge": "purged"})
 
 
 def test_purge_protects_internal_and_compacted_topics(site):
-    assert "internal topic" in rejection(site.open, "purge-topic", 400, topic="__consumer_offsets")
+    reason = "is protected" if site.broker.is_tailwater else "is compacted"
+    assert reason in rejection(site.open, "purge-topic", 400, topic="__consumer_offsets")
     site.open.change("create-topic", topic="latest", configs="cleanup.policy=compact")
     produce(site.cli, "latest", {"key": "k", "value": "v"})
     assert "is compacted" in rejection(site.open, "purge-topic", 400, topic="latest")

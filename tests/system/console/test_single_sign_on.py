@@ -253,6 +253,11 @@ def test_user_in_many_groups_gets_their_role_and_signs_out(site, browser):
     browser.wait_for("Leave the provider")
 
 
+def test_token_whose_groups_are_unknown_is_rejected_with_the_reason(site):
+    page = site.user().sign_in("numbered")
+    assert page.status == 401 and "groups claim is not an array of strings" in page.text
+
+
 def test_password_works_beside_the_provider_unless_excluded(site):
     credentials = {"mechanism": "SCRAM-SHA-512", "user": "admin", "password": "secret", "next": "/groups"}
     assert site.user(site.stripped_url).get("/sign-in", credentials).url == f"{site.stripped_url}/groups"

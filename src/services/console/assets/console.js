@@ -3,6 +3,8 @@
 "use strict";
 
 const REFRESH_MS = 5000;
+const STALE_MS = 12000;
+const TYPING_PAUSE_MS = 1000;
 const SEARCH_DELAY_MS = 200;
 const REQUEST_TIMEOUT_MS = 30000;
 const TAIL_ROWS_MAX = 200;
@@ -50,21 +52,76 @@ on("click", "#skip", (link, event) => {
 
 // Refresh
 
-const isInUse = () => find("dialog[open], main :is(input, select):focus, main :focus-visible, .plot:hover") || !getSelection().isCollapsed;
+let [refreshedAt, typedAt, isRefreshing] = [Date.now(), 0, false];
+
+on("input", "main *", () => (typedAt = Date.now()));
+
+// Returns why new content would disturb the user right now, if it would.
+function obstacle() {
+  if (!getSelection().isCollapsed && find("main").contains(getSelection().anchorNode)) return "text is selected";
+  if (CSS.supports("selector(:open)") ? find("main select:open") : find("main select:focus")) return "a list is open";
+  if (Date.now() - typedAt < TYPING_PAUSE_MS) return "you are typing";
+}
+
+// Marks the content if it is older than it should be, for whatever reason.
+function markIfStale() {
+  if (!find("#stale")) return;
+  const isStale = !!find("main[data-refresh]") && Date.now() - refreshedAt > STALE_MS;
+  const reason = obstacle() ?? "no new data has arrived";
+  const text = isStale ? `Out of date. This page shows the state at ${find("#updated").textContent} UTC, because ${reason}.` : "";
+  if (find("#stale").textContent !== text) find("#stale").textContent = text;
+  find("#stale").hidden = !isStale;
+  find("main").classList.toggle("stale", isStale);
+}
+
+// Returns the controls in `main` that look like `control` and have the same effect.
+function twins(control, main) {
+  const attributes = ["href", "name", "formaction", "data-open", "data-fill"];
+  const key = (element) => JSON.stringify(attributes.map((name) => element.getAttribute(name)));
+  return [...main.querySelectorAll(control.localName)].filter((element) => key(element) === key(control));
+}
+
+// Replaces the content, but keeps the focus, what the user has typed, and the scroll positions.
+function replaceMain(fresh) {
+  const [old, focused] = [find("main"), document.activeElement];
+  const twin = old.contains(focused) && twins(focused, fresh)[twins(focused, old).indexOf(focused)];
+  const hadFocus = old.contains(focused);
+  const positions = [...old.querySelectorAll(".scroll")].map((box) => [box.scrollLeft, box.scrollTop]);
+
+  for (const dialog of document.querySelectorAll("dialog[open]")) find(`#${dialog.id}`, fresh)?.remove();
+  old.replaceWith(fresh);
+  fresh.querySelectorAll(".scroll").forEach((box, index) => box.scrollTo(...(positions[index] ?? [0, 0])));
+
+  if (twin && focused.matches("input")) {
+    twin.replaceWith(focused);
+    focused.focus({ preventScroll: true });
+  } else if (hadFocus) {
+    (twin || find("#content")).focus({ preventScroll: true });
+  }
+}
 
 async function refresh() {
+  if (isRefreshing || document.hidden || !find("main[data-refresh]") || obstacle()) return;
   const url = location.href;
-  if (!document.hidden && find("main[data-refresh]") && !isInUse()) {
-    const page = await load(url);
-    if (page && find("main", page) && url === location.href && !isInUse()) {
-      const positions = [...document.querySelectorAll(".scroll")].map((box) => [box.scrollLeft, box.scrollTop]);
-      find("main").replaceWith(find("main", page));
-      document.querySelectorAll(".scroll").forEach((box, index) => box.scrollTo(...(positions[index] ?? [0, 0])));
-      startTail();
-    }
+  isRefreshing = true;
+  const page = await load(url);
+  isRefreshing = false;
+  if (page && find("main", page) && url === location.href && !obstacle()) {
+    replaceMain(find("main", page));
+    refreshedAt = Date.now();
+    startTail();
   }
-  setTimeout(refresh, REFRESH_MS);
+  markIfStale();
 }
+
+function refreshPeriodically() {
+  setTimeout(() => refresh().finally(refreshPeriodically), REFRESH_MS);
+}
+
+document.addEventListener("visibilitychange", () => {
+  markIfStale();
+  if (Date.now() - refreshedAt > REFRESH_MS) refresh();
+});
 
 // Search
 
@@ -92,7 +149,30 @@ on("click", "[data-open]", (button) => {
   const form = find("form", dialog);
   form.reset();
   for (const [name, value] of JSON.parse(button.dataset.fill)) form.elements[name].value = value;
+
+  // Keep the dialog outside the content while it is open, so that the content can be refreshed behind it.
+  find("main").before(dialog);
+  dialog.onclose = () => {
+    if (dialog.open) return;
+    find("main").append(dialog);
+    if (!button.isConnected) twins(button, find("main"))[0]?.focus();
+  };
   dialog.showModal();
+});
+
+// The field `at` counts only if the list beside it says Time or Offset, so keep the two in agreement.
+const usesAt = (select) => ["time", "offset"].includes(select.value);
+
+on("input", "[name=at]", (input) => {
+  const select = find("select[name=to], select[name=from]", input.form);
+  if (!select || (usesAt(select) && !select.isGuessed)) return;
+  select.value = /^\s*\d*\s*$/.test(input.value) ? "offset" : "time";
+  select.isGuessed = true;
+});
+
+on("change", "select[name=to], select[name=from]", (select) => {
+  select.isGuessed = false;
+  if (!usesAt(select)) select.form.elements.at.value = "";
 });
 
 on("click", "dialog [data-close]", (button, event) => {
@@ -181,5 +261,6 @@ addEventListener("DOMContentLoaded", () => {
     history.replaceState(null, "", url);
   }
   startTail();
-  setTimeout(refresh, REFRESH_MS);
+  refreshPeriodically();
+  setInterval(markIfStale, 1000);
 });

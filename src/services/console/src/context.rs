@@ -27,6 +27,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use crate::admin_api::AdminApi;
+use crate::availability::{Availability, Probes};
 use crate::cookie::Cookie;
 use crate::discovery::AdminApis;
 use crate::error::{ConsoleError, Result};
@@ -82,6 +83,7 @@ pub(crate) struct Console {
     /// The last hour's time series, for the charts.
     pub(crate) history: History,
     pub(crate) host_check: HostCheck,
+    probes: Probes,
     /// Counts live tails by user.
     pub(crate) tails: Quota,
     /// Enforces [`TAIL_POLLS_MAX`].
@@ -143,6 +145,7 @@ impl Console {
             admin_apis: AdminApis::new(&config.admin),
             history: History::new(),
             host_check,
+            probes: Probes::default(),
             tails: Quota::new(TAILS_MAX),
             tail_polls: Arc::new(Semaphore::new(TAIL_POLLS_MAX)),
             scans: Quota::unlimited().with_owner_max(SCANS_PER_USER_MAX),
@@ -330,6 +333,8 @@ pub(crate) struct Context {
     pub(crate) session: Arc<Session>,
     pub(crate) location: Location,
     pub(crate) client: PooledClient,
+    /// Complete only after [`Self::probe_brokers`].
+    pub(crate) availability: Availability,
     may_describe_cluster: bool,
 }
 
@@ -342,13 +347,30 @@ impl Context {
         location: &Location,
     ) -> Result<Self> {
         let mut client = console.client(session).await?;
+        let status = Box::pin(kafka::cluster_status(&mut client)).await?;
         Ok(Self {
-            may_describe_cluster: Box::pin(kafka::may_describe_cluster(&mut client)).await?,
+            may_describe_cluster: status.may_describe,
+            availability: Availability {
+                lacks_controller: status.lacks_controller,
+                ..Availability::default()
+            },
             console: Arc::clone(console),
             session: Arc::clone(session),
             location: location.clone(),
             client,
         })
+    }
+
+    /// Finds the brokers that do not respond.
+    pub(crate) async fn probe_brokers(&mut self) -> Result<()> {
+        let cluster = self.client.describe_brokers().await?;
+        let probed = self
+            .console
+            .probes
+            .unresponsive(&self.console.config.kafka, &cluster);
+        self.availability.unresponsive = probed.await;
+        self.availability.broker_count = cluster.brokers.len();
+        Ok(())
     }
 
     /// Returns the admin APIs, if the user may see their data. Pages also call this before they

@@ -23,6 +23,9 @@ pub(crate) enum ConsoleError {
     NotFound(String),
     #[error("{0}")]
     Forbidden(String),
+    /// A confirmation for an object that has since been replaced.
+    #[error("{0}")]
+    Outdated(String),
     /// A feature that the console was started without.
     #[error("{0}")]
     Disabled(&'static str),
@@ -165,6 +168,11 @@ impl ConsoleError {
             Self::Invalid(_) => (S::BAD_REQUEST, "Invalid input", ""),
             Self::NotFound(_) => (S::NOT_FOUND, "Not found", ""),
             Self::Forbidden(_) => (S::FORBIDDEN, "Not authorized", ""),
+            Self::Outdated(_) => (
+                S::CONFLICT,
+                "Nothing was changed",
+                "Check the current state, and start again.",
+            ),
             Self::Disabled(_) => (S::FORBIDDEN, "Not enabled", ""),
             Self::Busy(_) => (S::SERVICE_UNAVAILABLE, "The console is busy", ""),
             Self::TimedOut => (

@@ -177,8 +177,8 @@ impl History {
             let mut add = |metric, value| values.push(((id.clone(), metric), value));
             add(JobMetric::Written, status.records_written as f64);
             add(JobMetric::Rejected, status.records_rejected as f64);
-            if !status.partitions.is_empty() {
-                add(JobMetric::Lag, status.lag() as f64);
+            if let Some(lag) = status.known_lag() {
+                add(JobMetric::Lag, lag as f64);
             }
             if let Some(bytes) = status.source.as_ref().and_then(|source| source.lag_bytes()) {
                 add(JobMetric::SourceLagBytes, bytes as f64);

@@ -6,9 +6,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tailwater_client::kafka_protocol::messages::offset_fetch_response::OffsetFetchResponseGroup;
 
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use tailwater_client::kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
+use tailwater_client::kafka_protocol::messages::offset_fetch_response::OffsetFetchResponseGroup;
 use tailwater_client::kafka_protocol::messages::{
     DescribeClusterRequest, DescribeLogDirsRequest, GroupId, OffsetFetchRequest,
 };
@@ -17,9 +18,10 @@ use tailwater_client::{
     Client, Cluster, Committed, DescribedConfig, Error, OffsetLookup, OffsetQuery, RemoteStatus,
     Tokio, Topic, TopicPartition,
 };
-use tailwater_metadata::config::MAINTENANCE_CONFIG;
+use tailwater_metadata::config::{BrokerProblem, MAINTENANCE_CONFIG};
 use tailwater_security::{Numbered, Operation};
 
+use crate::availability::Availability;
 use crate::error::{ConsoleError, Result};
 
 /// The most partitions or groups in one request, which is well within a broker's limits.
@@ -45,18 +47,28 @@ async fn query<Q: Request + Clone>(
     client.custom_request(broker, version_max, request).await
 }
 
-/// Asks a broker whether the client's user has DESCRIBE on the cluster.
-pub(crate) async fn may_describe_cluster(client: &mut Kafka) -> Result<bool> {
+/// What a broker tells any user about the cluster.
+#[derive(Default)]
+pub(crate) struct ClusterStatus {
+    /// Whether the client's user has DESCRIBE on the cluster.
+    pub(crate) may_describe: bool,
+    pub(crate) lacks_controller: bool,
+}
+
+pub(crate) async fn cluster_status(client: &mut Kafka) -> Result<ClusterStatus> {
     let request =
         DescribeClusterRequest::default().with_include_cluster_authorized_operations(true);
-    match query(client, None, 1, &request).await {
-        Ok(response) => {
-            // The authorized operations are a bit set, indexed by operation code (KIP-430).
-            Ok(response.cluster_authorized_operations & (1 << Operation::Describe.code()) != 0)
-        }
-        Err(Error::Unsupported { .. }) => Ok(false),
-        Err(error) => Err(error.into()),
-    }
+    let response = match query(client, None, 1, &request).await {
+        Err(Error::Unsupported { .. }) => return Ok(ClusterStatus::default()),
+        response => response?,
+    };
+
+    // The authorized operations are a bit set, indexed by operation code (KIP-430).
+    let operations = response.cluster_authorized_operations;
+    Ok(ClusterStatus {
+        may_describe: operations & (1 << Operation::Describe.code()) != 0,
+        lacks_controller: response.error_code == 0 && response.controller_id.0 < 0,
+    })
 }
 
 /// Returns a topic's current metadata.
@@ -66,6 +78,11 @@ pub(crate) async fn topic(client: &mut Kafka, name: &str) -> Result<Arc<Topic>> 
         topic.ok_or_else(|| ConsoleError::NotFound(format!("There is no topic `{name}`.")))?;
     Error::check(topic.error, None, || format!("topic {name}"))?;
     Ok(topic)
+}
+
+/// Returns a topic's ID as Kafka's tools print it, or `None` from a broker before Kafka 2.8.
+pub(crate) fn topic_id(topic: &Topic) -> Option<String> {
+    (!topic.id.is_nil()).then(|| BASE64_URL_SAFE_NO_PAD.encode(topic.id.as_bytes()))
 }
 
 /// Returns the partitions of `topic` that have a leader.
@@ -170,10 +187,16 @@ pub(crate) async fn disk(client: &mut Kafka, broker: i32) -> Result<Disk> {
 }
 
 /// Returns the disks of the brokers that respond and that the user may describe.
-pub(crate) async fn disks(client: &mut Kafka, cluster: &Cluster) -> BTreeMap<i32, Disk> {
+pub(crate) async fn disks(
+    client: &mut Kafka,
+    cluster: &Cluster,
+    availability: &Availability,
+) -> BTreeMap<i32, Disk> {
     let mut all = BTreeMap::new();
     for broker in cluster.brokers.keys() {
-        if let Ok(disk) = disk(client, *broker).await {
+        if !availability.unresponsive.contains(broker)
+            && let Ok(disk) = disk(client, *broker).await
+        {
             all.insert(*broker, disk);
         }
     }
@@ -260,4 +283,12 @@ pub(crate) async fn is_in_maintenance(client: &mut Kafka, broker: i32) -> bool {
             .get(MAINTENANCE_CONFIG)
             .is_some_and(|value| value == "true")
     })
+}
+
+/// Returns the problems that a broker reports, or `None` if the user may not ask.
+pub(crate) async fn problems(client: &mut Kafka, broker: i32) -> Option<Vec<BrokerProblem>> {
+    let values = Box::pin(client.broker_configs(broker, &[BrokerProblem::CONFIG])).await;
+    let values = values.ok()?;
+    let all = BrokerProblem::ALL.into_iter();
+    Some(all.filter(|problem| problem.is_in(&values)).collect())
 }

@@ -37,6 +37,7 @@
 //! ```
 
 mod admin_api;
+mod availability;
 mod changes;
 mod config;
 mod context;

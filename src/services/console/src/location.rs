@@ -132,6 +132,11 @@ fn parse_time_ms(text: &str) -> Option<i64> {
     if let Ok(unix_ms) = text.parse() {
         return Some(unix_ms);
     }
+    if text.contains('[') {
+        // The parsers below would accept a time zone such as `[Europe/Berlin]`, but ignore it.
+        let zoned = text.parse::<jiff::ZonedDateTime>().ok()?;
+        return Some(zoned.timestamp().as_millisecond());
+    }
     if let Ok(timestamp) = text.parse::<jiff::Timestamp>() {
         return Some(timestamp.as_millisecond());
     }

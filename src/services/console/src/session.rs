@@ -16,7 +16,7 @@ use tailwater_security::ANONYMOUS;
 use tailwater_service::{Administrator, Budget, ClientPool};
 use tokio::time::{Instant, sleep};
 
-use crate::changes::Change;
+use crate::changes::PlannedChange;
 use crate::history::OffsetRate;
 use crate::lock;
 use crate::oidc::Grant;
@@ -106,7 +106,7 @@ pub(crate) struct Session {
     pub(crate) csrf_token: String,
     /// The changes to the cluster that have been validated and await confirmation, by the ID in the
     /// confirmation form.
-    pub(crate) planned: Recent<Change>,
+    pub(crate) planned: Recent<PlannedChange>,
     /// The messages that report applied changes. URLs refer to them by ID, so a link cannot inject
     /// text.
     pub(crate) notices: Recent<String>,

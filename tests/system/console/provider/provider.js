@@ -23,6 +23,7 @@ const lifetime = (ctx) => (nameOf(ctx.oidc.account.accountId).startsWith("brief"
 
 function claimsOf(subject) {
   const name = nameOf(subject);
+  if (name === "numbered") return { preferred_username: name, groups: ["team-of-numbered", 7] };
   const groups = name === "crowd" ? Array.from({ length: 300 }, (_, index) => `department-number-${index}`) : [];
   return { preferred_username: name, groups: [...groups, `team-of-${name}`] };
 }

@@ -22,7 +22,7 @@ pub(super) async fn apply(
     // The argument `false` in the first arms is `only_validate`.
     match change {
         Change::CreateTopic(topic) => client.create_topic(topic, false).await?,
-        Change::DeleteTopic(topic) => client.delete_topic(topic).await?,
+        Change::DeleteTopic(topic) => client.delete_topic_by_id(&topic.name, topic.id).await?,
         Change::AddPartitions { topic, total } => {
             client.add_partitions(topic, *total, false).await?
         }
@@ -35,25 +35,7 @@ pub(super) async fn apply(
         }
         Change::Produce(produce) => return Box::pin(produce.apply(client)).await,
         Change::Purge(purge) => Box::pin(purge.apply(&mut client)).await?,
-        Change::ResetOffsets {
-            group,
-            before,
-            after,
-        } => {
-            if let Err(error) = client.commit(group, after).await {
-                // The broker authorizes each topic separately, so some offsets may have been
-                // committed.
-                let is_changed = client
-                    .committed(group)
-                    .await
-                    .is_ok_and(|now| now != *before);
-                return Err(partial(
-                    is_changed,
-                    "The group's offsets have changed, but not all were reset",
-                    error,
-                ));
-            }
-        }
+        Change::ResetOffsets(reset) => Box::pin(reset.apply(&mut client)).await?,
         Change::DeleteGroup(group) => client.delete_group(group).await?,
         Change::SetPassword { user, password } => {
             for (index, mechanism) in [Scram::Sha256, Scram::Sha512].into_iter().enumerate() {

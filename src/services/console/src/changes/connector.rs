@@ -5,6 +5,7 @@
 //! forwards requests for all others to a Kafka Connect cluster.
 
 use super::Description;
+use super::target::Target;
 use tailwater_analytics_api::{
     CONNECTOR_CLASS, ConnectorConfig, ConnectorRequest, TargetState, connector_config,
 };
@@ -79,6 +80,14 @@ impl ConnectorChange {
         Description::new(verb, past_tense, format!("connector `{}`", self.name))
     }
 
+    pub(super) fn target(&self) -> Option<Target> {
+        let is_destructive = matches!(
+            self.request,
+            ConnectorRequest::Delete | ConnectorRequest::Put(_)
+        );
+        is_destructive.then(|| Target::Connector(self.name.clone()))
+    }
+
     pub(super) fn warning(&self) -> Option<&'static str> {
         match self.request {
             ConnectorRequest::Delete => Some(
@@ -97,7 +106,7 @@ impl ConnectorChange {
     }
 }
 
-/// Parses the form's JSON properties. The field `class` is the default for the connector class.
+/// Parses the form's JSON properties. The field `class` can name the connector class instead.
 fn config(fields: &Location) -> Result<ConnectorConfig> {
     let json = serde_json::from_str(fields.required("config")?).map_err(|error| {
         ConsoleError::Invalid(format!("The properties are not valid JSON: {error}."))
@@ -105,9 +114,14 @@ fn config(fields: &Location) -> Result<ConnectorConfig> {
     let mut config =
         connector_config(&json).map_err(|error| ConsoleError::Invalid(error.to_string()))?;
     if let Some(class) = fields.get("class") {
-        config
+        let named = config
             .entry(CONNECTOR_CLASS.to_owned())
             .or_insert_with(|| class.to_owned());
+        if named.as_str() != class {
+            return Err(ConsoleError::Invalid(format!(
+                "The class is `{class}`, but the properties name `{named}`. Remove one of them."
+            )));
+        }
     }
     Ok(config)
 }

@@ -5,6 +5,7 @@
 //! page, and [`JobChange::apply`] sends the confirmed change.
 
 use super::Description;
+use super::target::Target;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tailwater_analytics_api::{
@@ -57,6 +58,11 @@ impl JobChange {
                 let policy = choice(fields, "on_error")?;
                 let topic = if policy == ErrorPolicy::DeadLetter {
                     Some(fields.required("dead_letter_topic")?.to_owned())
+                } else if let Some(topic) = fields.get("dead_letter_topic") {
+                    return Err(ConsoleError::Invalid(format!(
+                        "This policy does not use the dead-letter topic `{topic}`. Choose the \
+                         policy that does, or clear the field."
+                    )));
                 } else {
                     None
                 };
@@ -91,6 +97,11 @@ impl JobChange {
             Operation::Resume(_) => Description::new("Resume", "Resumed", job),
             Operation::Delete => Description::new("Delete", "Deleted", job),
         }
+    }
+
+    pub(super) fn target(&self) -> Option<Target> {
+        let is_new = matches!(self.operation, Operation::Create(_));
+        (!is_new).then(|| Target::Job(self.kind, self.name.clone()))
     }
 
     pub(super) fn warning(&self) -> Option<&'static str> {

@@ -2,8 +2,9 @@
 //! the user sees what will happen before it does.
 //!
 //! [`plan`] validates a submitted form, stores the resulting [`Change`] in the session, and renders
-//! a confirmation page. [`confirm`] applies exactly that change, at most once, and logs it. The
-//! browser is then redirected to a page with a *notice*, a one-line report of what was done.
+//! a confirmation page. [`confirm`] applies exactly that change, at most once and only to the same
+//! objects, and logs it. The browser is then redirected to a page with a *notice*, a one-line
+//! report of what was done.
 
 mod apply;
 mod config;
@@ -12,13 +13,15 @@ mod job;
 mod parse;
 mod produce;
 mod purge;
+mod reset;
 mod schema;
 mod site;
+mod target;
 
 use std::sync::Arc;
 
 use maud::html;
-use tailwater_client::{Committed, NewTopic, QuotaEntity};
+use tailwater_client::{NewTopic, QuotaEntity, Topic};
 use tailwater_security::tls::Secret;
 use tailwater_security::{Acl, Scram, escape};
 use tailwater_service::Peer;
@@ -28,8 +31,10 @@ use self::connector::ConnectorChange;
 use self::job::JobChange;
 use self::produce::ProduceChange;
 use self::purge::Purge;
+use self::reset::OffsetReset;
 use self::schema::SchemaChange;
 use self::site::SiteChange;
+use self::target::{Target, Targets};
 use crate::context::{Console, Context};
 use crate::error::{ConsoleError, Result};
 use crate::location::Location;
@@ -44,7 +49,7 @@ const DETAILS_MAX: usize = 100;
 #[derive(Clone)]
 pub(crate) enum Change {
     CreateTopic(NewTopic),
-    DeleteTopic(String),
+    DeleteTopic(Arc<Topic>),
     Purge(Purge),
     AddPartitions {
         topic: String,
@@ -53,11 +58,7 @@ pub(crate) enum Change {
     Config(ConfigEdit),
     Schema(SchemaChange),
     Produce(ProduceChange),
-    ResetOffsets {
-        group: String,
-        before: Committed,
-        after: Committed,
-    },
+    ResetOffsets(OffsetReset),
     DeleteGroup(String),
     SetPassword {
         user: String,
@@ -79,6 +80,13 @@ pub(crate) enum Change {
         key: String,
         value: Option<f64>,
     },
+}
+
+/// A change that awaits its confirmation.
+#[derive(Clone)]
+pub(crate) struct PlannedChange {
+    change: Change,
+    targets: Targets,
 }
 
 /// The words for a change in the confirmation, the notice and the log. They contain no passwords or
@@ -136,17 +144,13 @@ impl Change {
                 Description::new("Create", "Created", format!("topic `{}`", topic.name))
             }
             Self::DeleteTopic(topic) => {
-                Description::new("Delete", "Deleted", format!("topic `{topic}`"))
+                Description::new("Delete", "Deleted", format!("topic `{}`", topic.name))
             }
             Self::AddPartitions { topic, total } => {
                 let object = format!("the partition count of `{topic}` to {total}");
                 Description::new("Increase", "Increased", object)
             }
-            Self::ResetOffsets { group, after, .. } => {
-                let partitions = format::counted(after.len(), "partition");
-                let object = format!("the offsets of group `{group}` in {partitions}");
-                Description::new("Reset", "Reset", object)
-            }
+            Self::ResetOffsets(reset) => reset.describe(),
             Self::DeleteGroup(group) => {
                 Description::new("Delete", "Deleted", format!("group `{group}`"))
             }
@@ -183,16 +187,17 @@ impl Change {
     /// Returns what the user should know before confirming a destructive change.
     fn warning(&self) -> Option<&'static str> {
         Some(match self {
-            Self::DeleteTopic(_) => "All its messages are deleted. This cannot be undone.",
+            Self::DeleteTopic(_) => {
+                "All its messages are deleted. This cannot be undone, except that messages which \
+                 were uploaded to a bucket can be restored for a grace period, a day by default."
+            }
             Self::AddPartitions { .. } => {
                 "Keys will map to other partitions, and the count cannot be reduced again."
             }
             Self::Purge(purge) => purge.warning(),
             Self::Config(config) => config.warning()?,
             Self::Schema(schema) => schema.warning()?,
-            Self::ResetOffsets { .. } => {
-                "The group's consumers will skip messages or read them again."
-            }
+            Self::ResetOffsets(_) => "The group's consumers will skip messages or read them again.",
             Self::DeleteGroup(_) => "Its committed offsets are deleted. This cannot be undone.",
             Self::DeleteUser { .. } => {
                 "The user can no longer authenticate. Their ACLs and quotas remain."
@@ -232,17 +237,7 @@ impl Change {
             }
             Self::Produce(produce) => produce.details(),
             Self::Purge(purge) => purge.details(),
-            Self::ResetOffsets { before, after, .. } => {
-                let mut lines = Vec::new();
-                for (position, offset) in after {
-                    let old = before
-                        .get(position)
-                        .map_or_else(|| "none".to_owned(), |offset| format::integer(*offset));
-                    let new = format::integer(*offset);
-                    lines.push((position.to_string(), format!("{old} → {new}")));
-                }
-                lines
-            }
+            Self::ResetOffsets(reset) => reset.details(),
             Self::Config(config) => config.details.clone(),
             Self::Job(job) => job.details(),
             Self::Connector(connector) => connector.details.clone(),
@@ -250,10 +245,37 @@ impl Change {
         }
     }
 
+    /// Returns the objects that must not be replaced before the change is confirmed. `fields` is
+    /// the form that the change was parsed from.
+    fn targets(&self, fields: &Location) -> Vec<Target> {
+        let topic = |name: &str| Target::Topic(name.to_owned());
+        let target = match self {
+            Self::ResetOffsets(reset) => return reset.targets(),
+            Self::DeleteTopic(deleted) => Some(topic(&deleted.name)),
+            Self::Purge(purge) => Some(topic(purge.topic())),
+            Self::AddPartitions { topic: name, .. } => Some(topic(name)),
+            Self::Config(_) => fields.get("topic").map(topic),
+            Self::DeleteGroup(group) => Some(Target::Group(group.clone())),
+            Self::Job(job) => job.target(),
+            Self::Connector(connector) => connector.target(),
+            Self::Schema(schema) => schema.target(),
+            Self::Site(site) => site.target(),
+            // These add something, or their object is only its name or its value.
+            Self::CreateTopic(_)
+            | Self::Produce(_)
+            | Self::SetPassword { .. }
+            | Self::DeleteUser { .. }
+            | Self::CreateAcl(_)
+            | Self::DeleteAcl(_)
+            | Self::SetQuota { .. } => None,
+        };
+        Vec::from_iter(target)
+    }
+
     /// Returns the text that the user must type to confirm.
     fn challenge(&self) -> Option<&str> {
         match self {
-            Self::DeleteTopic(topic) => Some(topic),
+            Self::DeleteTopic(topic) => Some(&*topic.name),
             Self::Purge(purge) => Some(purge.topic()),
             _ => None,
         }
@@ -269,7 +291,7 @@ impl Change {
             Self::Schema(schema) => schema.destination(),
             Self::Produce(produce) => produce.destination(),
             Self::Purge(purge) => Location::topic(purge.topic()),
-            Self::ResetOffsets { group, .. } => Location::group(group),
+            Self::ResetOffsets(reset) => Location::group(&reset.group),
             Self::DeleteGroup(_) => Location::new("/groups"),
             Self::SetPassword { .. } | Self::DeleteUser { .. } => security("users"),
             Self::CreateAcl(_) | Self::DeleteAcl(_) => security("acls"),
@@ -302,20 +324,27 @@ pub(crate) async fn plan(
         _ => None,
     };
     let Description { verb, object, .. } = change.describe();
+    let targets =
+        Targets::identify(console, session, &mut cx.client, change.targets(fields)).await?;
+    let ids = targets.details();
     let details = change.details();
+    let id = session.planned.insert(PlannedChange {
+        change: change.clone(),
+        targets,
+    });
 
     let body = html! {
         form.card.confirm #result method="post" action="./confirm" data-change {
             h2 { (verb) " " (prose(&object)) "?" }
             @if let Some(warning) = change.warning() { p.banner.warning { (warning) } }
             @if let Some(preview) = preview { (preview) }
-            @if !details.is_empty() {
-                dl tabindex="0" { @for (label, value) in details.iter().take(DETAILS_MAX) { dt { (label) } dd { (value) } } }
+            @if !details.is_empty() || !ids.is_empty() {
+                dl tabindex="0" { @for (label, value) in ids.iter().take(DETAILS_MAX).chain(details.iter().take(DETAILS_MAX)) { dt { (label) } dd { (value) } } }
                 @if details.len() > DETAILS_MAX { p.muted { "And " (details.len() - DETAILS_MAX) " more." } }
             }
             @if let Some(text) = change.challenge() { (form::required("Type the name to confirm", "challenge", text)) }
             (form::hidden("csrf", &session.csrf_token))
-            (form::hidden("id", &session.planned.insert(change.clone())))
+            (form::hidden("id", &id))
             footer {
                 a.button href=(change.destination()) data-close { "Cancel" }
                 button.primary.danger[change.warning().is_some()] { (verb) }
@@ -341,13 +370,14 @@ pub(crate) async fn confirm(
     };
 
     // Taking the change out of the session ensures that it is applied at most once.
-    let change = session
+    let planned = session
         .planned
         .take(fields.required("id")?)
         .ok_or_else(expired)?;
 
     // For the most destructive changes, the user must have typed the resource's name.
-    if change
+    if planned
+        .change
         .challenge()
         .is_some_and(|text| fields.get("challenge") != Some(text))
     {
@@ -362,7 +392,7 @@ pub(crate) async fn confirm(
         Arc::clone(console),
         Arc::clone(session),
         peer,
-        change,
+        planned,
     ));
     task.await
         .map_err(|error| ConsoleError::Incomplete(error.to_string()))?
@@ -373,12 +403,13 @@ async fn apply_and_log(
     console: Arc<Console>,
     session: Arc<Session>,
     Peer(client): Peer,
-    change: Change,
+    PlannedChange { change, targets }: PlannedChange,
 ) -> Result<Location> {
     let result = console.limited(
         &session,
         Box::pin(async {
-            let connected = console.connect(&session).await?;
+            let mut connected = console.connect(&session).await?;
+            targets.check(&console, &session, &mut connected).await?;
             apply::apply(&console, &session, connected, &change)
                 .await
                 .map_err(|error| {

@@ -5,12 +5,13 @@
 //! do so, and the user sees its errors before the confirmation. That is the argument `true` in the
 //! calls of [`change`].
 
-use tailwater_client::{NewTopic, OffsetQuery, QuotaEntity, TopicPartition};
+use tailwater_client::{NewTopic, QuotaEntity};
 use tailwater_security::tls::Secret;
 use tailwater_security::{Acl, NamePattern, Operation, Permission, ResourceType};
 
 use super::{
-    Change, ConfigEdit, ConnectorChange, JobChange, ProduceChange, Purge, SchemaChange, SiteChange,
+    Change, ConfigEdit, ConnectorChange, JobChange, OffsetReset, ProduceChange, Purge,
+    SchemaChange, SiteChange,
 };
 use crate::context::Context;
 use crate::error::{ConsoleError, Result};
@@ -47,7 +48,7 @@ pub(super) async fn change(cx: &mut Context, kind: &str, fields: &Location) -> R
             client.create_topic(&topic, true).await?;
             Change::CreateTopic(topic)
         }
-        "delete-topic" => Change::DeleteTopic(text("topic")?),
+        "delete-topic" => Change::DeleteTopic(kafka::topic(client, &text("topic")?).await?),
         "purge-topic" => Change::Purge(Box::pin(Purge::plan(client, &text("topic")?)).await?),
         "add-partitions" => {
             let topic = text("topic")?;
@@ -65,14 +66,14 @@ pub(super) async fn change(cx: &mut Context, kind: &str, fields: &Location) -> R
             let is_edited = kind == "edit-message";
             Change::Produce(ProduceChange::parse_resend(cx, fields, is_edited).await?)
         }
-        "reset-offsets" => Box::pin(reset_offsets(client, fields)).await?,
+        "reset-offsets" => Change::ResetOffsets(Box::pin(OffsetReset::plan(client, fields)).await?),
         "delete-group" => Change::DeleteGroup(text("group")?),
         "set-password" => Change::SetPassword {
             user: text("user")?,
             password: Secret(text("password")?),
         },
         "delete-user" => delete_user(client, text("user")?).await?,
-        "create-acl" => Change::CreateAcl(acl(fields)?),
+        "create-acl" => Change::CreateAcl(new_acl(fields)?),
         "delete-acl" => Change::DeleteAcl(acl(fields)?),
         "set-quota" => Change::SetQuota {
             entity: entity(fields)?,
@@ -134,64 +135,13 @@ async fn delete_user(client: &mut Kafka, user: String) -> Result<Change> {
     Ok(Change::DeleteUser { user, mechanisms })
 }
 
-/// Computes a group's new offsets. The group must have no members.
-async fn reset_offsets(client: &mut Kafka, fields: &Location) -> Result<Change> {
-    let group = fields.required("group")?.to_owned();
-    if !client.describe_group(&group).await?.members.is_empty() {
-        return Err(ConsoleError::Invalid(format!(
-            "Group `{group}` has active members. Stop its consumers first."
-        )));
-    }
-
-    let before = client.committed(&group).await?;
-
-    // Select the partitions: those of the chosen topic, or else all that have committed offsets.
-    let index = fields.number::<i32>("partition")?;
-    let mut partitions: Vec<TopicPartition> = match fields.get("topic") {
-        Some(name) => {
-            let topic = kafka::topic(client, name).await?;
-            topic
-                .partitions
-                .iter()
-                .map(|partition| TopicPartition::new(topic.name.clone(), partition.index))
-                .collect()
-        }
-        None => before.keys().cloned().collect(),
-    };
-    partitions.retain(|name| index.is_none_or(|index| name.partition == index));
-    if partitions.is_empty() {
-        return Err(ConsoleError::Invalid(
-            "No partition matches this selection.".to_owned(),
-        ));
-    }
-
-    let to = fields.required("to")?;
-
-    // Look up the new offsets. For an explicit offset, this finds the start of each log.
-    let query = match to {
-        "earliest" | "offset" => OffsetQuery::Earliest,
-        "latest" => OffsetQuery::HighWatermark,
-        "time" => OffsetQuery::At(fields.time_ms("at")?),
-        _ => {
-            return Err(ConsoleError::Invalid(format!(
-                "`{to}` is not a position to reset to."
-            )));
-        }
-    };
-    let mut after = kafka::offsets(client, &partitions, query).await?;
-    if to == "offset" {
-        let offset: i64 = fields.required_number("at")?;
-        let ends = kafka::offsets(client, &partitions, OffsetQuery::HighWatermark).await?;
-        // As in Kafka's tool, an offset outside the log becomes the nearest one inside.
-        for (start, end) in after.values_mut().zip(ends.values()) {
-            *start = offset.min(*end).max(*start);
-        }
-    }
-    Ok(Change::ResetOffsets {
-        group,
-        before,
-        after,
-    })
+/// Parses an ACL that is to be created. One that is to be deleted is not checked, because other
+/// tools may have stored it.
+fn new_acl(fields: &Location) -> Result<Acl> {
+    let acl = acl(fields)?;
+    acl.check_input()
+        .map_err(|error| ConsoleError::Invalid(format!("The ACL is invalid: {error}.")))?;
+    Ok(acl)
 }
 
 fn acl(fields: &Location) -> Result<Acl> {

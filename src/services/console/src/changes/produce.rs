@@ -194,6 +194,14 @@ async fn new_part(
     schemas: &mut Vec<(String, String)>,
 ) -> Result<Option<Bytes>> {
     let name = part.name();
+    if let Some(message) = fields.get(&format!("{name}-message"))
+        && fields.get(&format!("{name}-subject")).is_none()
+    {
+        return Err(ConsoleError::Invalid(format!(
+            "The Protobuf message `{message}` needs a subject for the {name}."
+        )));
+    }
+
     let Some(text) = fields.text(name) else {
         return Ok(None);
     };

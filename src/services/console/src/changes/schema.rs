@@ -11,6 +11,7 @@ use tailwater_schema::{
 };
 
 use super::parse::pairs;
+use super::target::Target;
 use crate::context::Context;
 use crate::error::{ConsoleError, Result};
 use crate::location::Location;
@@ -97,6 +98,13 @@ impl SchemaChange {
             ),
             Operation::Delete(None) => Description::new("Delete", "Deleted", subject),
         }
+    }
+
+    pub(super) fn target(&self) -> Option<Target> {
+        let Operation::Delete(version) = self.operation else {
+            return None;
+        };
+        Some(Target::Schema(self.subject.clone(), version))
     }
 
     pub(super) fn warning(&self) -> Option<&'static str> {

@@ -10,6 +10,7 @@
 //! - A *label*, such as `region=north`, selects several sites at once.
 
 use super::Description;
+use super::target::Target;
 use maud::{Html, html};
 use tailwater_fleet::{
     Enrollment, FleetAdmin, SiteFile, SiteName, SiteUpdate, format_labels, parse_labels,
@@ -139,6 +140,13 @@ impl SiteChange {
             ),
             Self::Revoke(site) => Description::new("Revoke", "Revoked", format!("site `{site}`")),
         }
+    }
+
+    pub(super) fn target(&self) -> Option<Target> {
+        let Self::Revoke(site) = self else {
+            return None;
+        };
+        Some(Target::Site(site.clone()))
     }
 
     pub(super) fn warning(&self) -> Option<&'static str> {

@@ -10,17 +10,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::join_all;
 use maud::{Html, html};
 use tailwater_client::{Broker, BrokerRuntime, Cluster, TopicPartition};
+use tailwater_metadata::config::BrokerProblem;
 
 use super::configs;
 use super::shard_moves::moves_card;
 use crate::admin_api::Shards;
+use crate::availability::Availability;
 use crate::context::Context;
 use crate::error::{ConsoleError, Result};
 use crate::kafka::{self, Disk, Kafka};
 use crate::location::Location;
 use crate::view::layout::Page;
 use crate::view::table::{Cell, Table};
-use crate::view::{Tone, card, format, or_problem, problem, stats};
+use crate::view::{Tone, card, empty, format, or_problem, problem, stats};
 
 /// The cluster's metadata, with the state of each broker.
 pub(super) struct Brokers {
@@ -29,22 +31,29 @@ pub(super) struct Brokers {
     pub(super) disks: BTreeMap<i32, Disk>,
     /// The brokers in maintenance mode, which lead only the partitions that no other broker can.
     pub(super) in_maintenance: BTreeSet<i32>,
+    /// What each broker reports about itself, if the user may ask.
+    pub(super) problems: BTreeMap<i32, Vec<BrokerProblem>>,
+    availability: Availability,
 }
 
 impl Brokers {
-    pub(super) async fn load(client: &mut Kafka) -> Result<Self> {
+    pub(super) async fn load(client: &mut Kafka, availability: &Availability) -> Result<Self> {
         let mut cluster = client.describe(None).await?;
         let fenced = client.fenced_brokers().await?;
         // The metadata lists a fenced broker for a few more seconds.
         cluster.brokers.retain(|id, _| !fenced.contains_key(id));
 
-        let disks = kafka::disks(client, &cluster).await;
+        let disks = kafka::disks(client, &cluster, availability).await;
         let mut in_maintenance = BTreeSet::new();
+        let mut problems = BTreeMap::new();
         // Ask only the brokers that have just responded, so that a hung broker delays the page only
         // once.
         for id in disks.keys() {
             if kafka::is_in_maintenance(client, *id).await {
                 in_maintenance.insert(*id);
+            }
+            if let Some(reported) = kafka::problems(client, *id).await {
+                problems.insert(*id, reported);
             }
         }
 
@@ -53,21 +62,25 @@ impl Brokers {
             fenced,
             disks,
             in_maintenance,
+            problems,
+            availability: availability.clone(),
         })
     }
 
-    /// Returns whether a broker failed to describe its disks although others did. A broker that has
-    /// crashed looks like this until it is fenced. If no broker described its disks, the user
-    /// probably lacks the permission.
+    /// Returns whether a broker failed its probe, or failed to describe its disks although others
+    /// did. If no broker described its disks, the user probably lacks the permission.
     pub(super) fn is_unresponsive(&self, id: i32) -> bool {
-        !self.disks.is_empty() && !self.disks.contains_key(&id)
+        self.availability.unresponsive.contains(&id)
+            || (!self.disks.is_empty() && !self.disks.contains_key(&id))
     }
 
     pub(super) fn table(&self, location: &Location) -> Html {
         let mut rows = Vec::new();
         for (&id, broker) in &self.cluster.brokers {
             let state = if self.is_unresponsive(id) {
-                Cell::badge("Not responding", Tone::Warning)
+                Cell::badge("Not responding", Tone::Bad)
+            } else if self.availability.lacks_controller {
+                Cell::badge("No controller", Tone::Bad)
             } else if self.in_maintenance.contains(&id) {
                 Cell::badge("Maintenance", Tone::Warning)
             } else {
@@ -132,13 +145,18 @@ impl Brokers {
 }
 
 pub(super) async fn list(cx: &mut Context) -> Result<Page> {
-    let brokers = Brokers::load(&mut cx.client).await?;
+    let brokers = Brokers::load(&mut cx.client, &cx.availability).await?;
     let runtimes = Box::pin(runtimes_card(cx, &brokers)).await;
     let shards = or_problem(shards(cx).await);
     let reassignments = or_problem(reassignments(cx).await);
 
-    // Apache Kafka has no moves between shards to show.
-    let moves = match Box::pin(cx.client.shard_moves()).await {
+    // Apache Kafka has no moves between shards to show. Listing them takes every broker.
+    let moves = if cx.availability.unresponsive.is_empty() {
+        Box::pin(cx.client.shard_moves()).await
+    } else {
+        Ok(None)
+    };
+    let moves = match moves {
         Ok(moves) => moves.map(|moves| moves_card(&cx.location, &moves)),
         Err(error) => Some(card("Moves between shards", "", &problem(&error.into()))),
     };
@@ -300,6 +318,11 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let broker = cx.client.describe_brokers().await?.brokers.remove(&id);
     let broker =
         broker.ok_or_else(|| ConsoleError::NotFound(format!("Broker {id} is not running.")))?;
+    if cx.availability.unresponsive.contains(&id) {
+        let body = html! { section.card { (empty("This broker does not respond.")) } };
+        return Ok(Page::new(&format!("Broker {id}"), body));
+    }
+
     let disk = kafka::disk(&mut cx.client, id).await.ok();
     let configs = or_problem(configs::of_broker(cx, id).await);
     let is_in_maintenance = kafka::is_in_maintenance(&mut cx.client, id).await;

@@ -94,7 +94,12 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
         if_empty: "There are no classes.",
     };
 
-    let options = Vec::from_iter(classes.iter().map(|plugin| (&plugin.class, &plugin.class)));
+    let mut options = vec![("", "As in the properties")];
+    options.extend(
+        classes
+            .iter()
+            .map(|plugin| (&*plugin.class, &*plugin.class)),
+    );
     let body = html! {
         @if let Some(message) = failure { p.banner.bad { strong { "Only built-in connectors are shown: " } (visible(&message)) } }
         section.card { (table.render(&cx.location, rows.collect())) }

@@ -60,22 +60,30 @@ async fn load_bounds(
         .collect()
 }
 
-/// Returns a partition's lag, or `None` if its committed offset or its bounds are unknown.
+/// Returns a partition's lag, or `None` if its committed offset or its bounds are unknown. An offset
+/// beyond the end of the log, as after a truncation, says nothing about the lag either.
 fn lag(committed: &Committed, bounds: &Bounds, partition: &TopicPartition) -> Option<Lag> {
     let log = bounds.get(partition)?.clone();
-    Some(Lag::new(*committed.get(partition)?, log))
+    let offset = committed
+        .get(partition)
+        .filter(|offset| **offset <= log.end)?;
+    Some(Lag::new(*offset, log))
 }
 
-/// Sums `count` over the lags of `partitions`. Returns `None` if any lag is unknown.
+/// Sums `count` over the lags of `partitions`. Returns `None` if there are none, or if any lag is
+/// unknown.
 fn total<'a>(
     count: fn(Lag) -> i64,
     committed: &Committed,
     bounds: &Bounds,
-    mut partitions: impl Iterator<Item = &'a TopicPartition>,
+    partitions: impl Iterator<Item = &'a TopicPartition>,
 ) -> Option<i64> {
-    partitions.try_fold(0_i64, |sum, partition| {
-        Some(sum.saturating_add(count(lag(committed, bounds, partition)?)))
-    })
+    let mut sum = None;
+    for partition in partitions {
+        let value = count(lag(committed, bounds, partition)?);
+        sum = Some(value.saturating_add(sum.unwrap_or(0)));
+    }
+    sum
 }
 
 fn topics_of<'a>(partitions: impl Iterator<Item = &'a TopicPartition>) -> BTreeSet<Arc<str>> {
@@ -89,6 +97,8 @@ pub(super) struct GroupLags {
     groups: Vec<Listed>,
     committed: BTreeMap<String, Committed>,
     bounds: Bounds,
+    /// Whether some groups have no coordinator. No broker lists those.
+    is_incomplete: bool,
 }
 
 /// Returns the equivalent of committed offsets for a share group, so that its lag can be computed
@@ -139,10 +149,13 @@ impl GroupLags {
             .cloned()
             .collect();
         let bounds = load_bounds(client, &cluster, partitions).await;
+        let offsets_topic = cluster.topics.get("__consumer_offsets");
         Ok(Self {
             groups,
             committed,
             bounds,
+            is_incomplete: offsets_topic
+                .is_some_and(|topic| kafka::online(topic).len() < topic.partitions.len()),
         })
     }
 
@@ -225,7 +238,10 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
     };
     Ok(Page::new(
         "Consumer groups",
-        html! { section.card { (table.render(&cx.location, rows.collect())) } },
+        html! {
+            @if lags.is_incomplete { p.banner.bad { "Groups may be missing, because " code { "__consumer_offsets" } " is partly offline." } }
+            section.card { (table.render(&cx.location, rows.collect())) }
+        },
     ))
 }
 
@@ -244,9 +260,15 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let partitions: BTreeSet<TopicPartition> = committed.keys().chain(assigned).cloned().collect();
     let cluster = cx.client.describe(None).await?;
     let bounds = load_bounds(&mut cx.client, &cluster, partitions.clone()).await;
-    let sum = |count: fn(Lag) -> i64| {
-        let sum = total(count, &committed, &bounds, committed.keys());
-        sum.map_or_else(|| format::UNKNOWN.to_owned(), format::integer)
+
+    // An assigned partition without a committed offset has an unknown lag, unless it is empty.
+    let is_exact = partitions.iter().all(|partition| {
+        committed.contains_key(partition) || bounds.get(partition).is_some_and(Range::is_empty)
+    });
+    let sum = |count: fn(Lag) -> i64| match total(count, &committed, &bounds, committed.keys()) {
+        Some(sum) if is_exact => format::integer(sum),
+        Some(sum @ 1..) => format!("≥ {}", format::integer(sum)),
+        _ => format::UNKNOWN.to_owned(),
     };
 
     let offsets = if group.is_share_group() {

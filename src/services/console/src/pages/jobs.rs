@@ -103,7 +103,7 @@ fn row(Job { spec, status, .. }: &Job, kind: JobKind) -> Vec<Cell> {
     };
     let lag = match source_lag(status) {
         Some(text) => Cell::text(&text),
-        None => Cell::integer(status.lag()),
+        None => Cell::integer(status.known_lag()),
     };
 
     vec![
@@ -345,7 +345,7 @@ pub(super) async fn detail(cx: &mut Context, kind: JobKind) -> Result<Page> {
         }
         (stats(&[
             ("State", status.state.to_string()),
-            ("Lag", source_lag(status).unwrap_or_else(|| format::integer(status.lag()))),
+            ("Lag", source_lag(status).or_else(|| status.known_lag().map(format::integer)).unwrap_or_else(|| format::UNKNOWN.to_owned())),
             ("Written", format::count(status.records_written as usize)),
             ("Rejected", format::count(status.records_rejected as usize)),
             ("Last commit", status.last_commit_ms.map_or_else(|| format::UNKNOWN.to_owned(), |at| format::time(at, "%b %-d, %H:%M"))),
@@ -370,7 +370,7 @@ fn tables(job: &Job, location: &Location) -> Html {
             },
             Cell::integer(partition.committed_offset),
             Cell::integer(partition.end_offset),
-            Cell::integer(partition.lag()),
+            Cell::integer(job.status.known_lag().map(|_| partition.lag())),
         ]
     });
 

@@ -15,7 +15,7 @@ use tailwater_schema::{RegistryClient, subject_name};
 use tokio::time::timeout;
 
 use crate::context::Context;
-use crate::error::Result;
+use crate::error::{ConsoleError, Result};
 use crate::kafka;
 use crate::location::Location;
 use crate::records::decoder::{Decoder, Format, Formats, Part};
@@ -96,6 +96,15 @@ pub(super) async fn browse(cx: &mut Context) -> Result<Page> {
 
 /// Renders the records from the source that the URL selects.
 async fn records(cx: &mut Context, name: &str) -> Result<Html> {
+    if let Some(at) = cx.location.get("at")
+        && !matches!(cx.location.get("from"), Some("offset" | "time"))
+    {
+        return Err(ConsoleError::Invalid(format!(
+            "You have entered `{at}`, but From is neither Offset nor Time. Choose one of those, or \
+             clear the field."
+        )));
+    }
+
     let topic = kafka::topic(&mut cx.client, name).await?;
     let mut decoder = Decoder::new(&cx.console, &cx.session, name, Formats::of(&cx.location)?)?;
     match search::mode(&cx.location) {

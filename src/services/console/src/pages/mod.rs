@@ -39,9 +39,25 @@ use crate::{discovery, lock};
 /// The pages that show data from the admin APIs.
 const ADMIN_DATA_PATHS: [&str; 6] = ["/", "/topics", "/topic", "/group", "/brokers", "/latency"];
 
-/// Renders the page at the request's location. A page with data from the admin APIs gets a warning
-/// if the data lacks some brokers.
+/// Renders the page at the request's location, below a banner if the cluster's state is in doubt.
 pub(crate) async fn render(cx: &mut Context) -> Result<Page> {
+    Box::pin(cx.probe_brokers()).await?;
+    let page = content_with_coverage(cx).await;
+    let Some(banner) = cx.availability.banner() else {
+        return page;
+    };
+
+    // The banner is the likely reason for an error, so the error's page has it too.
+    let page = match page {
+        Err(error) if !error.is_authentication_failure() => Page::of_error(&error),
+        page => page?,
+    };
+    Ok(page.with_banner(&banner))
+}
+
+/// Renders the content. A page with data from the admin APIs gets a warning if the data lacks some
+/// brokers.
+async fn content_with_coverage(cx: &mut Context) -> Result<Page> {
     if !ADMIN_DATA_PATHS.contains(&cx.location.path.as_str())
         || cx.check_may_describe_cluster().is_err()
     {

@@ -4,12 +4,14 @@
 //! (their HTTP ports). If there are none, as with Apache Kafka, or the user may not see their data,
 //! the page derives a write rate from the end offsets instead.
 
+use std::collections::BTreeMap;
+
 use maud::{Html, html};
 use tailwater_client::OffsetQuery;
 use tailwater_terminal::UNOPTIMIZED;
 
 use super::brokers::Brokers;
-use super::topics::Replication;
+use crate::availability::{Condition, Conditions};
 use crate::context::Context;
 use crate::error::Result;
 use crate::history::{Point, Rate};
@@ -23,9 +25,17 @@ const NO_TRAFFIC: &str = "No traffic was sampled in this period.";
 const DISK_WARNING_RATIO: f64 = 0.85;
 
 pub(super) async fn page(cx: &mut Context) -> Result<Page> {
-    let brokers = Brokers::load(&mut cx.client).await?;
-    let groups = cx.client.list_groups().await.ok();
+    let brokers = Brokers::load(&mut cx.client, &cx.availability).await?;
     let cluster = &brokers.cluster;
+    let all_topics = Vec::from_iter(cluster.topics.values().cloned());
+    let conditions = Conditions::load(&mut cx.client, &cx.availability, &all_topics).await;
+
+    // Listing the groups takes every broker.
+    let mut groups = None;
+    if cx.availability.unresponsive.is_empty() {
+        groups = cx.client.list_groups().await.ok();
+    }
+
     let topics = || cluster.topics.values().filter(|topic| !topic.is_internal);
     let partitions = |is_internal: bool| {
         let topics = cluster
@@ -71,7 +81,7 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
     };
 
     let body = html! {
-        (health(cx, &brokers))
+        (health(cx, &brokers, &conditions))
         (summary)
         (charts)
         (card("Brokers", &cluster.id.as_ref().map(|id| format!("cluster {id}")).unwrap_or_default(), &brokers.table(&cx.location)))
@@ -79,51 +89,68 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
     Ok(Page::new("Overview", body).with_actions(period.selector(&cx.location)))
 }
 
-/// Renders the banner that lists the cluster's problems, in the colour of the worst.
-fn health(cx: &Context, brokers: &Brokers) -> Html {
-    let replication = |is_internal: bool| {
-        let topics = brokers
-            .cluster
-            .topics
-            .values()
-            .filter(|topic| topic.is_internal == is_internal);
-        let mut total = Replication {
-            offline: 0,
-            under_replicated: 0,
-        };
-        for topic in topics {
-            let replication = Replication::of(topic);
-            total.offline += replication.offline;
-            total.under_replicated += replication.under_replicated;
+/// Returns a phrase for each kind of unhealthy partition, the worst first.
+fn partition_problems(brokers: &Brokers, conditions: &Conditions) -> Vec<(Tone, String)> {
+    // Count by condition, and by whether the topic is a user's.
+    let mut counts = BTreeMap::<(Condition, bool), usize>::new();
+    for topic in brokers.cluster.topics.values() {
+        for partition in &topic.partitions {
+            let key = (conditions.of(topic, partition), !topic.is_internal);
+            *counts.entry(key).or_default() += 1;
         }
-        total
-    };
-    let user = replication(false);
-    let internal = replication(true);
+    }
+
+    let mut problems = Vec::new();
+    for ((condition, is_users), count) in counts.into_iter().rev() {
+        let noun = if is_users {
+            "partition"
+        } else {
+            "internal partition"
+        };
+        let counted = |adjective: &str| format::counted(count, &format!("{adjective}{noun}"));
+        let text = match condition {
+            Condition::InSync => continue,
+            Condition::UnderReplicated => counted("under-replicated "),
+            Condition::MayRejectWrites => {
+                format!("Writes may fail in {}", counted("under-replicated "))
+            }
+            Condition::Unknown => format!("The state of {} is unknown", counted("")),
+            Condition::WritesFail => format!("Writes fail in {}", counted("")),
+            Condition::Offline => counted("offline "),
+        };
+        problems.push((condition.tone(), text));
+    }
+    problems
+}
+
+/// Renders the banner that lists the cluster's problems, in the colour of the worst.
+fn health(cx: &Context, brokers: &Brokers, conditions: &Conditions) -> Html {
+    let mut problems = partition_problems(brokers, conditions);
 
     let ids = brokers.cluster.brokers.keys();
     let unresponsive = ids.filter(|id| brokers.is_unresponsive(**id)).count();
-    let counts = [
-        (Tone::Warning, unresponsive, "unresponsive broker"),
-        (Tone::Bad, user.offline, "offline partition"),
-        (Tone::Bad, internal.offline, "offline internal partition"),
-        (
-            Tone::Warning,
-            user.under_replicated,
-            "under-replicated partition",
-        ),
-        (
-            Tone::Warning,
-            internal.under_replicated,
-            "under-replicated internal partition",
-        ),
-        (Tone::Warning, brokers.fenced.len(), "fenced broker"),
-    ];
-    let counts = counts.into_iter().filter(|(_, count, _)| *count > 0);
-    let mut problems: Vec<_> = counts
-        .map(|(tone, count, noun)| (tone, format::counted(count, noun)))
-        .collect();
+    for (count, noun) in [
+        (unresponsive, "unresponsive broker"),
+        (brokers.fenced.len(), "fenced broker"),
+    ] {
+        if count > 0 {
+            problems.push((Tone::Warning, format::counted(count, noun)));
+        }
+    }
+    if cx.availability.lacks_controller {
+        problems.push((Tone::Bad, "No active controller".to_owned()));
+    }
 
+    for (id, reported) in &brokers.problems {
+        for problem in reported {
+            let tone = if problem.fails_writes() {
+                Tone::Bad
+            } else {
+                Tone::Warning
+            };
+            problems.push((tone, format!("Broker {id} reports: {}", problem.summary())));
+        }
+    }
     for id in &brokers.in_maintenance {
         problems.push((Tone::Warning, format!("Broker {id} is in maintenance")));
     }
@@ -148,12 +175,23 @@ fn health(cx: &Context, brokers: &Brokers) -> Html {
         );
     }
 
+    // A broker can reject writes for reasons that the metadata does not show, such as a full disk.
+    let has_asked_brokers = brokers.problems.len() == brokers.cluster.brokers.len();
+    let fine = if has_asked_brokers {
+        Tone::Good
+    } else {
+        Tone::Neutral
+    };
     let worst = problems.iter().map(|(tone, _)| *tone).max();
     html! {
-        p.banner.(worst.unwrap_or(Tone::Good).class()) {
+        p.banner.(worst.unwrap_or(fine).class()) {
             @match worst {
-                None => { strong { "Healthy. " } "Every partition that you can see has a leader, and all its replicas are in sync." }
-                Some(Tone::Bad) => { strong { "Unavailable in part. " } }
+                None => {
+                    strong { @if has_asked_brokers { "Healthy. " } @else { "In sync. " } }
+                    "Every partition that you can see has a leader, and all its replicas are in sync."
+                    @if !has_asked_brokers { " You may not see the brokers' own problems, such as a full disk." }
+                }
+                Some(Tone::Bad) => { strong { @if cx.availability.lacks_controller { "Unavailable. " } @else { "Unavailable in part. " } } }
                 Some(_) => { strong { "Needs attention. " } }
             }
             @for (_, text) in &problems { (text) ". " }
@@ -218,7 +256,9 @@ async fn offset_rate_chart(cx: &mut Context, brokers: &Brokers, period: Period) 
         .topics
         .values()
         .filter(|topic| !topic.is_internal);
-    let partitions: Vec<_> = topics.flat_map(|topic| kafka::online(topic)).collect();
+    let partitions: Vec<_> = topics
+        .flat_map(|topic| cx.availability.reachable(topic))
+        .collect();
     let ends = match kafka::offsets(&mut cx.client, &partitions, OffsetQuery::HighWatermark).await {
         Ok(ends) => ends,
         Err(error) => return problem(&error),

@@ -6,6 +6,8 @@
 //! describe the cluster.
 
 use std::collections::BTreeMap;
+use std::slice::from_ref;
+use std::sync::Arc;
 
 use maud::{Html, html};
 use tailwater_client::{Cluster, OffsetQuery, RemoteStatus, Topic, TopicPartition, TopicShards};
@@ -14,49 +16,17 @@ use super::groups::GroupLags;
 use super::overview::throughput_charts;
 use super::shard_moves::moves_card;
 use super::{configs, topic_load};
+use crate::availability::Conditions;
 use crate::context::Context;
 use crate::error::Result;
 use crate::history::Rate;
-use crate::kafka::{self, ByPartition, Kafka};
+use crate::kafka::{self, ByPartition};
 use crate::location::Location;
 use crate::lock;
 use crate::view::chart::Period;
 use crate::view::layout::Page;
 use crate::view::table::{Cell, Table};
-use crate::view::{Tone, form, format, or_problem, segmented, stats, tabs};
-
-/// The number of a topic's partitions that lack a leader, and that have a leader but lack replicas.
-pub(super) struct Replication {
-    pub(super) offline: usize,
-    pub(super) under_replicated: usize,
-}
-
-impl Replication {
-    pub(super) fn of(topic: &Topic) -> Self {
-        let online = || {
-            topic
-                .partitions
-                .iter()
-                .filter(|partition| partition.leader.is_some())
-        };
-        Self {
-            offline: topic.partitions.len() - online().count(),
-            under_replicated: online()
-                .filter(|partition| partition.isr.len() < partition.replicas.len())
-                .count(),
-        }
-    }
-
-    fn cell(&self) -> Cell {
-        if self.offline > 0 {
-            Cell::badge("Offline", Tone::Bad)
-        } else if self.under_replicated > 0 {
-            Cell::badge("Under-replicated", Tone::Warning)
-        } else {
-            Cell::badge("In sync", Tone::Good)
-        }
-    }
-}
+use crate::view::{Tone, badge, form, format, or_problem, segmented, stats, tabs};
 
 /// The offsets and sizes of partitions. Values that cannot be determined are left out, so that a
 /// page still shows the metadata while a broker is down.
@@ -75,8 +45,14 @@ struct RemoteBytes {
 }
 
 impl Logs {
-    async fn load(client: &mut Kafka, cluster: &Cluster, partitions: &[TopicPartition]) -> Self {
-        let starts = kafka::offsets(client, partitions, OffsetQuery::Earliest)
+    async fn load(cx: &mut Context, cluster: &Cluster, topics: &[Arc<Topic>]) -> Self {
+        let mut partitions = Vec::new();
+        for topic in topics {
+            partitions.extend(cx.availability.reachable(topic));
+        }
+
+        let client = &mut cx.client;
+        let starts = kafka::offsets(client, &partitions, OffsetQuery::Earliest)
             .await
             .unwrap_or_default();
 
@@ -84,12 +60,12 @@ impl Logs {
         let ends = if starts.is_empty() {
             ByPartition::new()
         } else {
-            kafka::offsets(client, partitions, OffsetQuery::HighWatermark)
+            kafka::offsets(client, &partitions, OffsetQuery::HighWatermark)
                 .await
                 .unwrap_or_default()
         };
 
-        let disks = kafka::disks(client, cluster).await;
+        let disks = kafka::disks(client, cluster, &cx.availability).await;
         Self {
             starts,
             ends,
@@ -101,8 +77,12 @@ impl Logs {
         }
     }
 
-    /// Returns the number of offsets in a topic's logs, or `None` if it is unknown.
+    /// Returns the number of offsets in a topic's logs, or `None` unless all logs are known.
     fn messages(&self, topic: &Topic) -> Option<i64> {
+        if kafka::of_topic(&self.ends, &topic.name).count() < topic.partitions.len() {
+            return None;
+        }
+
         let bounds = kafka::of_topic(&self.starts, &topic.name)
             .zip(kafka::of_topic(&self.ends, &topic.name));
         bounds
@@ -143,18 +123,21 @@ fn replication_factor(topic: &Topic) -> usize {
 
 pub(super) async fn list(cx: &mut Context) -> Result<Page> {
     let mut cluster = cx.client.describe(None).await?;
-    let shown = cx.location.get("show").unwrap_or("user");
+    let shown = cx.location.get("show").unwrap_or("user").to_owned();
     cluster
         .topics
         .retain(|_, topic| shown == "all" || !topic.is_internal);
-    let logs = Logs::load(&mut cx.client, &cluster, &kafka::all_online(&cluster)).await;
+    let topics = Vec::from_iter(cluster.topics.values().cloned());
+    let logs = Logs::load(cx, &cluster, &topics).await;
+    let conditions = Conditions::load(&mut cx.client, &cx.availability, &topics).await;
 
     let has_rates = cx.admin_apis().is_ok();
     let rates = lock(&cx.console.history.latest_topic_rates);
     let rows = cluster.topics.values().map(|topic| {
+        let condition = conditions.of_topic(topic);
         let mut row = vec![
             Cell::link(&topic.name, &Location::topic(&topic.name)),
-            Replication::of(topic).cell(),
+            Cell::badge(condition.label(), condition.tone()),
             Cell::count(topic.partitions.len()),
             Cell::count(replication_factor(topic)),
             Cell::integer(logs.messages(topic)),
@@ -200,7 +183,7 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
         (form::dialog(&cx.session, "create-topic", "Create a topic", &fields))
     };
     Ok(Page::new("Topics", body).with_actions(html! {
-        (segmented(&cx.location, "show", &[("user", "User topics"), ("all", "With internal")], shown))
+        (segmented(&cx.location, "show", &[("user", "User topics"), ("all", "With internal")], &shown))
         (form::open_button("create-topic", "Create topic", "primary", &[]))
     }))
 }
@@ -209,7 +192,9 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let name = cx.location.required("name")?.to_owned();
     let topic = kafka::topic(&mut cx.client, &name).await?;
     let cluster = cx.client.describe_brokers().await?;
-    let logs = Logs::load(&mut cx.client, &cluster, &kafka::online(&topic)).await;
+    let logs = Logs::load(cx, &cluster, from_ref(&topic)).await;
+    let conditions = Conditions::load(&mut cx.client, &cx.availability, from_ref(&topic)).await;
+    let condition = conditions.of_topic(&topic);
 
     let tab = cx.location.get("tab").unwrap_or("partitions").to_owned();
     let mut shards = None;
@@ -221,6 +206,8 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
         ),
         "configs" => or_problem(configs::of_topic(cx, &name).await),
         "load" => topic_load::tab(cx, &topic).await,
+        // The advice and the shards come from the topic's brokers, and would wait for a failed one.
+        _ if !cx.availability.unresponsive.is_empty() => partitions(cx, &topic, &logs, None),
         _ => {
             let advice = topic_load::advice(cx, &topic).await;
             shards = Box::pin(cx.client.topic_shards(&topic))
@@ -262,6 +249,10 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
         (form::required("New total number of partitions", "total", &next_total))
     };
     let body = html! {
+        p {
+            (badge(condition.label(), condition.tone()))
+            @if let Some(id) = kafka::topic_id(&topic) { span.muted { " Topic ID " span.mono { (id) } } }
+        }
         (stats(&summary))
         (tabs(&Location::topic(&name), &[("partitions", "Partitions"), ("load", "Load"), ("consumers", "Consumers"), ("configs", "Configuration")], &tab))
         @if has_charts { div.grid { (throughput_charts(points, period, "No traffic was recorded in this period.")) } }
@@ -279,7 +270,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     Ok(page.with_actions(html! {
         @if has_charts { (period.selector(&cx.location)) }
         (form::open_button("add-partitions", "Add partitions", "", &[]))
-        @if !topic.is_internal { (form::change_button("purge-topic", "Purge", "danger", &[("topic", &name)])) }
+        (form::change_button("purge-topic", "Purge", "danger", &[("topic", &name)]))
         (form::change_button("delete-topic", "Delete", "danger", &[("topic", &name)]))
         @if cx.console.config.analytics.is_some() { a.button href=(Location::new("/lineage").with("topic", &name)) { "Lineage" } }
         @if cx.console.config.shows_messages { a.button.primary href=(Location::messages(&name)) { "Messages" } }
@@ -302,8 +293,9 @@ fn partitions(cx: &Context, topic: &Topic, logs: &Logs, shards: Option<&TopicSha
         let replicas = html! {
             @for id in &partition.replicas {
                 @let is_in_sync = partition.isr.contains(id);
-                a.badge.(if is_in_sync { "neutral" } else { "bad" }) href=(Location::broker(*id)) {
-                    (id) @if !is_in_sync { " out of sync" }
+                @let is_silent = cx.availability.unresponsive.contains(id);
+                a.badge.(if is_in_sync && !is_silent { "neutral" } else { "bad" }) href=(Location::broker(*id)) {
+                    (id) @if is_silent { " not responding" } @else if !is_in_sync { " out of sync" }
                 }
                 " "
             }

@@ -176,7 +176,12 @@ impl Page {
 
     /// Adds a warning above the content.
     pub(crate) fn with_warning(self, text: &str) -> Self {
-        let body = html! { p.banner.warning { (super::prose(text)) } (self.body) };
+        self.with_banner(&html! { p.banner.warning { (prose(text)) } })
+    }
+
+    /// Adds `banner` above the content.
+    pub(crate) fn with_banner(self, banner: &Html) -> Self {
+        let body = html! { (banner) (self.body) };
         Self { body, ..self }
     }
 
@@ -242,6 +247,7 @@ pub(crate) fn render(
         (sidebar(console, session, location, section.map(|section| section.label)))
         div.content #content tabindex="-1" {
             p.banner.bad #offline role="alert" hidden { "The console is not responding. This page may be out of date." }
+            p.banner.warning #stale role="status" hidden {}
             @if let Some(notice) = notice { p.banner.good #notice role="status" { (prose(&notice)) } }
             main data-refresh[page.is_refreshed] {
                 header.heading {
@@ -254,7 +260,11 @@ pub(crate) fn render(
                     div.actions { (page.actions) }
                 }
                 (page.body)
-                footer.muted { "Updated " (format::time(now_ms(), "%H:%M:%S")) ". All times are in UTC." }
+                footer.muted {
+                    "Updated " time #updated { (format::time(now_ms(), "%H:%M:%S")) } ". "
+                    @if !page.is_refreshed { "This page does not refresh by itself. " }
+                    "All times are in UTC."
+                }
             }
         }
         form #change method="post" data-change hidden { (form::hidden("csrf", &session.csrf_token)) }
