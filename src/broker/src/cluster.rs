@@ -89,6 +89,9 @@ impl Broker {
             {
                 tracing::warn!("{warning}");
             }
+            if is_first_image && let Some(warning) = image.settings().min_isr_warning() {
+                tracing::warn!("{warning}");
+            }
             let tiering_may_have_changed = changes
                 .as_ref()
                 .is_none_or(|changes| changes.iter().any(sets_tiering));

@@ -12,7 +12,7 @@ use tailwater_client::{
 };
 use tailwater_metadata::config::{
     BrokerSettings, DEAD_LETTER_CREATE_CONFIG, DEAD_LETTER_ENABLE_CONFIG,
-    DEAD_LETTER_PREFIX_CONFIG, DEAD_LETTER_TOPIC_CONFIG,
+    DEAD_LETTER_PREFIX_CONFIG, DEAD_LETTER_TOPIC_CONFIG, DataLoss, DescribedValue, NewValues,
 };
 use tailwater_settings::client::{BlockingClient, credentials};
 use tailwater_terminal::table::{Column, Row};
@@ -87,7 +87,17 @@ pub(crate) struct ChangeOptions {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
+    confirmation: Confirmation,
+    #[command(flatten)]
     cluster_args: ClusterArgs,
+}
+
+/// The `--execute` option of a command that needs it only for a change that deletes data.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct Confirmation {
+    /// Apply the change even if it deletes records, as a lower retention does
+    #[arg(long, short = 'y', aliases = ["yes", "no-confirm"], conflicts_with = "dry_run")]
+    execute: bool,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -204,6 +214,109 @@ fn warn_about_dead_letter_topic(client: &mut BlockingClient, topic: &str) {
         "warning: dead letters will wait until you run `tailwater {command} \
          {DEAD_LETTER_ENABLE_CONFIG}=true`"
     );
+}
+
+/// Returns how `changes` of a topic or of brokers would delete data, if they would.
+pub(crate) fn data_loss(
+    client: &mut BlockingClient,
+    resource: &ConfigResource,
+    changes: &[ConfigChange],
+) -> anyhow::Result<Option<DataLoss>> {
+    let changes = relevant_values(changes);
+    if changes.is_empty() {
+        return Ok(None);
+    }
+
+    let brokers = block_on(client.describe_brokers())?.brokers.into_keys();
+    let mut brokers = brokers.map(ConfigResource::Broker);
+    if let ConfigResource::Topic(_) = resource {
+        let topic = block_on(client.resource_configs(resource))?;
+
+        // A broker's values replace the keys that are removed. Not every user may read them.
+        let mut defaults = DescribedConfigs::new();
+        if changes.values().any(Option::is_none)
+            && let Some(broker) = brokers.next()
+        {
+            defaults = block_on(client.resource_configs(&broker)).unwrap_or_default();
+        }
+        let loss = DataLoss::of_topic_change(&values(&topic), &values(&defaults), &changes);
+        return Ok(loss);
+    }
+
+    for broker in brokers {
+        if broker == *resource || *resource == ConfigResource::ClusterDefault {
+            let entries = block_on(client.resource_configs(&broker))?;
+            if let Some(loss) = DataLoss::of_broker_change(&values(&entries), &changes) {
+                return Ok(Some(loss));
+            }
+        }
+    }
+
+    // A broker that is down cannot say what it uses now.
+    if let ConfigResource::Broker(id) = resource
+        && block_on(client.fenced_brokers())?.contains_key(id)
+    {
+        return Ok(DataLoss::of_broker_change(&[], &changes));
+    }
+    Ok(None)
+}
+
+/// Returns the changes of the keys that decide which records are kept.
+fn relevant_values(changes: &[ConfigChange]) -> NewValues<'_> {
+    let all = changes.iter().map(|change| match change {
+        ConfigChange::Set(key, value) => (key.as_str(), Some(value.as_str())),
+        ConfigChange::Reset(key) => (key.as_str(), None),
+    });
+    all.filter(|(key, _)| DataLoss::depends_on(key)).collect()
+}
+
+fn values(entries: &DescribedConfigs) -> Vec<DescribedValue<'_>> {
+    let with_values = entries.iter().filter_map(|(name, entry)| {
+        Some(DescribedValue {
+            name,
+            value: entry.value.as_deref()?,
+            is_override: entry.is_override,
+        })
+    });
+    with_values.collect()
+}
+
+impl Confirmation {
+    /// Like [`alter`], but only previews a change that deletes data, unless it is confirmed.
+    ///
+    /// The preview is an error, because the same command applies other changes at once, and a
+    /// script must be able to tell the two apart.
+    pub(crate) fn alter(
+        self,
+        client: &mut BlockingClient,
+        resource: &ConfigResource,
+        changes: &[ConfigChange],
+        is_dry_run: bool,
+    ) -> anyhow::Result<bool> {
+        let relevant = relevant_values(changes);
+        if self.execute || relevant.is_empty() {
+            return alter(client, resource, changes, is_dry_run);
+        }
+
+        // Validate first, so that nobody is asked to confirm what the cluster would reject.
+        block_on(client.alter_resource_configs(resource, changes, true))?;
+        if let Some(loss) = data_loss(client, resource, changes)? {
+            let current = block_on(client.resource_configs(resource)).unwrap_or_default();
+            for (key, new) in relevant {
+                let old = current.get(key).and_then(|entry| entry.value.as_deref());
+                let old = old.unwrap_or("(default)");
+                notice!("{key}: {old} -> {}", new.unwrap_or("(default)"));
+            }
+
+            let reason = loss.reason();
+            anyhow::ensure!(
+                is_dry_run,
+                "{resource} was not changed, because {reason}: add --execute (-y) to apply"
+            );
+            notice!("warning: {reason}, so this change needs --execute (-y)");
+        }
+        alter(client, resource, changes, is_dry_run)
+    }
 }
 
 /// Changes a resource's configuration and reports it. Returns whether it was changed.
@@ -406,7 +519,9 @@ impl ChangeOptions {
 
         self.cluster_args.change(&resource.to_string(), |target| {
             let mut client = target.connect()?;
-            let is_changed = alter(&mut client, &resource, &changes, self.dry_run)?;
+            let is_changed =
+                self.confirmation
+                    .alter(&mut client, &resource, &changes, self.dry_run)?;
 
             // The broker accepts unknown keys, so a misspelling would otherwise go unnoticed.
             for change in &changes {

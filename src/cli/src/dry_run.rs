@@ -2,7 +2,8 @@
 //!
 //! An irreversible command, such as `topics delete`, does a dry run unless `--execute` is given,
 //! and asks [`Execute::is_confirmed`]. Other commands make their change unless `--dry-run` is
-//! given, and announce either outcome with [`report_change`].
+//! given, and announce either outcome with [`report_change`]. A configuration change needs
+//! `--execute` only if it deletes data; see `configs::Confirmation`.
 
 use clap::Args;
 use tailwater_terminal::notice;

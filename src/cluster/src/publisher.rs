@@ -102,6 +102,7 @@ impl MetadataPublisher {
             identity,
             may_have_lost_records: self.storage.has_loss_mark(),
             cached_topics: self.cached_topics.ids(),
+            static_min_isr: self.broker.image().settings().static_min_isr(),
         }
     }
 

@@ -531,13 +531,16 @@ impl MetadataSync<'_> {
             });
         }
 
-        // Keep a mirror, unless `on.source.loss=follow` is set and the mirror is not already
-        // waiting for an operator's decision.
+        // Keep a mirror, unless `on.source.loss=follow` is set and the mirror is neither
+        // protected nor already waiting for an operator's decision.
         let mut deletions = Vec::new();
         for (topic, origin) in mirrors {
             if cluster.brokers.is_empty() {
                 self.record_problem(&topic.name, Err(LinkError::MaybeDeleted));
-            } else if !self.source.link.follows_loss || origin.held.is_some() {
+            } else if !self.source.link.follows_loss
+                || origin.held.is_some()
+                || topic.config.is_protected
+            {
                 self.record_problem(&topic.name, Err(LinkError::Deleted));
             } else {
                 tracing::warn!(

@@ -232,7 +232,8 @@ def test_full_buffer_stops_the_source_until_the_output_is_back(broker, cli, pipe
     server.respond = lambda _: (200, b"")
     written(pipelines, name, 100)
     assert [int(it.headers["Tailwater-Key"]) for it in server.requests if it.status == 200] == list(range(100))
-    cli.run("topics", "alter", buffer["topic"], "--config", "retention.ms=1000000")
+    broker.lift_protection(buffer["topic"])
+    cli.run("topics", "alter", buffer["topic"], "--config", "retention.ms=1000000", "-y")
     pipelines.wait_for_state(name, "failed", "would lose undelivered records")
 
 

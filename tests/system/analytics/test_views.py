@@ -169,6 +169,7 @@ def test_corrupt_or_oversized_state_and_a_lost_state_topic(broker, service, cli,
     cli.run("views", "resume", name)
     assert views.rows(name) == [[3]]
     [state] = [it for it in broker.admin.list_topics(timeout=60).topics if it.startswith(f"_tailwater-state-{name}")]
+    broker.lift_protection(state)
     broker.delete_topic(state)
     broker.topic(name=state)
     views.wait_for_state(name, "failed", "created again")

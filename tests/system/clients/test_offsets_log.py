@@ -33,7 +33,9 @@ def commit_many(broker, first, *configs):
                 commit(group, partition, offset)
 
     def configure(*pairs):
-        broker.cli.run("topics", "alter", "__consumer_offsets", *(word for pair in pairs for word in ("-c", pair)))
+        broker.cli.run(
+            "topics", "alter", "__consumer_offsets", "-y", *(word for pair in pairs for word in ("-c", pair))
+        )
 
     with contextlib.ExitStack() as open_members:
         members = {}

@@ -34,6 +34,6 @@ def test_node_with_a_wrong_clock_keeps_its_records_and_is_reported(deploy):
 
         shift.unlink()
         skewed.wait_for_log("expiry resumes")
-        cluster.cli.run("configs", "set", "retention.ms=1", "--topic", "events")
+        cluster.cli.run("configs", "set", "retention.ms=1", "--topic", "events", "-y")
         deletion = 'from=0 to=1000 reason="retention.ms"'
         cluster.wait("the deletion is logged", lambda: any(deletion in node.log.read_text() for node in nodes))

@@ -209,7 +209,7 @@ def shorten_internal_retention(cluster):
     for topic in cluster.running()[0].metadata()["topics"]:
         if topic["name"][0] == "_":
             cluster.command(
-                "configs", "set", "--topic", topic["name"], "segment.ms=120000", "delete.retention.ms=120000"
+                "configs", "set", "--topic", topic["name"], "segment.ms=120000", "delete.retention.ms=120000", "-y"
             )
 
 

@@ -46,7 +46,7 @@ def alter_levels(node, *changes, name="1", validate_only=False):
 
 def test_topic_changes_are_logged(cluster):
     cluster.create_topic("brief", 2)
-    cluster.cli.run("configs", "set", "retention.ms=1234567", "--topic", "brief")
+    cluster.cli.run("configs", "set", "retention.ms=1234567", "--topic", "brief", "-y")
     cluster.delete_topic("brief")
     for event in (
         'created topic="brief".* partitions=2 replicas=3',

@@ -34,7 +34,7 @@ def test_removing_older_records_makes_room(broker, remedy):
     if remedy == "deletion":
         broker.delete_records(topic, 5)
     else:
-        broker.command("configs", "set", "--topic", topic, "cleanup.policy=compact")
+        broker.command("configs", "set", "--topic", topic, "cleanup.policy=compact", "-y")
     broker.wait("a record is accepted", lambda: send(producer, topic) is None)
 
 

@@ -58,7 +58,7 @@ def test_spellings(cli):
         "topic alter-config s --set retention.ms=7200000 --dry-run",
         says="nothing was changed: would have changed topic s",
     )
-    run("topic alter-config s --set retention.ms=7200000", says="^changed topic s: set retention.ms=7200000")
+    run("topic alter-config s --set retention.ms=7200000 -y", says="^changed topic s: set retention.ms=7200000")
     run("topics alter s --retention-ms -1", says="^changed topic s: set retention.ms=-1")
     run("topic produce s", stdin=b"a\nb\nc\n")
     assert run("consume --topic s --from-beginning --follow --max-messages 2 --group spelled") == "a\nb\n"
@@ -312,7 +312,7 @@ def test_apply_file(acl_broker):
             "stdin:4: .*cannot be removed.*\n.*stdin:5: .*rebalance",
         ),
         ("  shop.orders:\n    configs: {retention.ms: 1000}\n", 1, "stdin:4: .*lower retention.*--allow-destructive"),
-        ("  shop.orders:\n    configs: {cleanup.policy: compact}\n", 1, "another cleanup policy"),
+        ("  shop.orders:\n    configs: {cleanup.policy: compact}\n", 1, "the cleanup policy `compact`"),
         ("  __consumer_offsets: {}\n", 2, "stdin:3: .*internal"),
         ("brokers:\n  default:\n    log.retention.ms: 1000\n", 1, "stdin:5: .*lower retention"),
         ("brokers:\n  default:\n    log.retension.ms: 1000\n", 1, "stdin:5: unknown broker configuration"),
@@ -333,7 +333,7 @@ def test_apply_file(acl_broker):
     # An export matches its cluster, also with values that brokers normalize and names that need escaping.
     odd = """
 topics:
-  _schemas: {partitions: 1}
+  _schemas: {partitions: 1, configs: {cleanup.policy: compact}}
   shop.orders: {partitions: 7, configs: {min.cleanable.dirty.ratio: 0.50, retention.ms: -1}}
 brokers: {1: {log.retention.ms: 864000000}}
 acls: [{principal: odd, resource: 'group:a*', pattern: literal, host: 10.0.0.1, deny: [read]}]

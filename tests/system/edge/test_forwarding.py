@@ -76,13 +76,13 @@ def test_skips_and_reports_records_that_are_too_large(hub, new_site):
 
 
 def test_skips_records_without_a_key_only_while_the_upstream_topic_is_compacted(hub, site):
-    hub.command("configs", "set", "cleanup.policy=compact", "--topic", site.upstream())
+    hub.command("configs", "set", "cleanup.policy=compact", "--topic", site.upstream(), "-y")
     site.produce("a", numbers(1000))
     site.produce("a", [("key", "keyed")])
     assert site.forwarded("keyed") == ["keyed"]
     site.expect(lag=0, rejected=1000, says="requires a key")
 
-    hub.command("configs", "set", "cleanup.policy=delete", "--topic", site.upstream())
+    hub.command("configs", "set", "cleanup.policy=delete", "--topic", site.upstream(), "-y")
     site.produce("a", ["plain"])
     assert site.forwarded("plain") == ["keyed", "plain"]
 
@@ -252,6 +252,7 @@ def test_forwards_everything_again_without_its_positions(hub, site):
     site.produce("a", ["first"])
     site.forwarded("first")
     hub.command("fleet", "revoke", site.name, "-y")
+    hub.lift_protection(f"_tailwater_fleet.{site.name}.positions")
     hub.delete_topic(f"_tailwater_fleet.{site.name}.positions")
     site.credentials.unlink()
     site.enroll()

@@ -194,6 +194,7 @@ def test_mqtt_is_ready_only_if_it_can_store_sessions(deploy):
         broker.wait("it is not ready", lambda: gateway.get("/ready").status == 503)
         blocker.abort_transaction()
         gateway.wait_until_ready()
+        broker.lift_protection("_tailwater_mqtt")
         broker.delete_topic("_tailwater_mqtt")
         broker.wait(
             "it is not ready",

@@ -106,14 +106,14 @@ def test_shared_subscription_reports_a_deleted_topic(broker, topic, gateway, rec
 def test_compacted_route_is_rejected(broker, topic, gateway):
     filters = ["#", "$share/compacted/#"]
     clients = [gateway.subscriber(it, **PERSISTENT) for it in filters]
-    broker.cli.run("configs", "set", "--topic", topic, "cleanup.policy=compact")
+    broker.cli.run("configs", "set", "--topic", topic, "cleanup.policy=compact", "-y")
     for topic_filter, client in zip(filters, clients):
         assert gateway.connect().subscribe(topic_filter, qos=1) == [REJECTED]
         assert f"{topic} is compacted" in notice(client.until_closed()[-1])
         assert f"{topic} is compacted" in notice(gateway.open().connect(client.client_id, **PERSISTENT))
     assert [gateway.connect(**PERSISTENT).publish("a", qos=qos).reason for qos in (1, 2)] == [REJECTED] * 2
     assert gateway.get("/ready").status == 503
-    broker.cli.run("configs", "set", "--topic", topic, "cleanup.policy=delete")
+    broker.cli.run("configs", "set", "--topic", topic, "cleanup.policy=delete", "-y")
     broker.produce(topic, [b"next"])
     assert [gateway.resume(it).message().payload for it in clients] == [b"next"] * 2
 
@@ -130,7 +130,14 @@ def test_connected_member_is_told_of_deleted_records(broker, topic, gateway):
 def compact_once(broker, topic):
     """Writes the values `a`, `compacted` and some `later`, and has compaction on until the second is removed."""
     broker.cli.run(
-        "configs", "set", "--topic", topic, "cleanup.policy=compact", "segment.ms=100", "min.cleanable.dirty.ratio=0"
+        "configs",
+        "set",
+        "--topic",
+        topic,
+        "cleanup.policy=compact",
+        "segment.ms=100",
+        "min.cleanable.dirty.ratio=0",
+        "-y",
     )
     broker.produce(topic, [("kept", "a"), ("name", "compacted")])
 
@@ -139,7 +146,7 @@ def compact_once(broker, topic):
         return b"compacted" not in [it.value() for it in broker.consume(topic)]
 
     broker.wait("the topic is compacted", is_compacted)
-    broker.cli.run("configs", "set", "--topic", topic, "cleanup.policy=delete")
+    broker.cli.run("configs", "set", "--topic", topic, "cleanup.policy=delete", "-y")
 
 
 @pytest.mark.slow

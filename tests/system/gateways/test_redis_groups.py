@@ -178,6 +178,7 @@ def test_polling_writes_nothing_but_the_sight_of_a_consumer(broker, clients, key
 def test_damaged_log_is_an_error_for_its_stream_only(broker, clients, key, damage):
     add(clients[0], key, 1)
     read(clients[0], key, "ann")
+    broker.lift_protection(f"{key}--xgroups")
     if damage == "unknown":
         broker.produce(f"{key}--xgroups", [("2 update", "{}")])
     else:

@@ -76,9 +76,10 @@ def test_verify_accepts_later_records_on_a_source_that_mirrors_them(east, west):
 
 def test_min_insync_replicas_is_copied_only_from_a_topic(new):
     east, west = (
-        new("east").configure({"min.insync.replicas": 3, "message.max.bytes": 5000}).start(),
+        new("east").configure({"message.max.bytes": 5000}).start(),
         new("west").start(),
     )
+    east.cli.run("configs", "set", "min.insync.replicas=3")
     east.topic(name="orders")
     east.topic(name="orders.own", configs={"min.insync.replicas": "2"})
     mirror(west, east)

@@ -113,8 +113,8 @@ def test_deletions(source, mirror, mirrored):
     for name in names:
         mirror.wait_in_sync(name)
     source.run("topics", "trim", trimmed, "--before", 50, "-y")
-    source.run("topics", "alter", aged, "-c", "retention.bytes=1000")
-    source.run("topics", "alter", compacted, "-c", "min.compaction.lag.ms=0")
+    source.run("topics", "alter", aged, "-c", "retention.bytes=1000", "-y")
+    source.run("topics", "alter", compacted, "-c", "min.compaction.lag.ms=0", "-y")
     wait_until("the source has compacted", lambda: len(source.text("consume", compacted, "-f", "%o ").split()) < 100)
     wait_until(
         "the log start offsets have advanced",

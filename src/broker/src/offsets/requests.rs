@@ -249,6 +249,14 @@ fn check_deletable(image: &MetadataImage, topic: TopicTarget) -> Result<(), Brok
             topic.name
         ))
         .into()),
+        // As in Kafka. The oldest records of a compacted topic can be the latest of their keys.
+        Some(topic) if topic.config.compact && !topic.config.delete => {
+            Err(MetadataError::PolicyViolation(format!(
+                "Cannot delete records of {}, whose cleanup.policy is only compact.",
+                topic.name
+            ))
+            .into())
+        }
         Some(topic) => Ok(topic.check_writable()?),
         None => Ok(()),
     }

@@ -32,11 +32,15 @@ fn keyed_at(timestamp: i64, key: &str, value: u32) -> Bytes {
 
 /// Sets configurations of topic `t`.
 pub(super) fn set(machine: &mut SimMachine, configs: &[(&str, &str)]) {
+    configure_topic(machine, "t", configs);
+}
+
+pub(super) fn configure_topic(machine: &mut SimMachine, topic: &str, configs: &[(&str, &str)]) {
     let operation = |(name, value): &(&str, &str)| ConfigOperation::set(*name, *value);
     let change = ConfigChange {
         resource: ConfigResource {
             kind: ResourceKind::Topic,
-            name: "t".to_owned(),
+            name: topic.to_owned(),
         },
         alteration: Alteration::Operations(configs.iter().map(operation).collect()),
     };

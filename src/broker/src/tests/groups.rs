@@ -1,5 +1,6 @@
 //! Tests of group coordinators: recovery after every kind of restart, and cross-shard requests.
 
+use super::compacting::configure_topic;
 use super::harness::{DISK_RESERVE_BYTES, SimMachine, batch};
 use crate::{Broker, BrokerError};
 use bytes::Bytes;
@@ -13,6 +14,7 @@ use tailwater_group::{
     CommitOffsets, FetchOffsets, GroupError, Heartbeat, Identity, JoinGroup, Joined, ListGroups,
     OffsetSelection, OffsetToCommit, Reply, Request, SyncGroup, TopicRef,
 };
+use tailwater_metadata::config::PROTECTION_CONFIG;
 use tailwater_metadata::{MetadataError, OFFSETS_TOPIC};
 use tailwater_shards::{Counter, counters, now, sleep, timeout, yield_now};
 
@@ -386,6 +388,8 @@ fn deleting_offsets_topic_resets_coordinators() {
     machine.on(0, |broker| async move {
         settled(&broker, "g", 5).await;
     });
+    machine.delete(OFFSETS_TOPIC).unwrap_err();
+    configure_topic(&mut machine, OFFSETS_TOPIC, &[(PROTECTION_CONFIG, "false")]);
     machine.delete(OFFSETS_TOPIC).unwrap();
     machine.on(1, |broker| async move {
         let answer = ask(&broker, "g", fetch("g")).await;

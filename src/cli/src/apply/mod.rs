@@ -8,13 +8,12 @@
 //! - A *lockout* is a change after which the user could no longer change ACLs or log in.
 //!
 //! The command parses the file (`file`, `spec`), reads the cluster (`state`) and computes the
-//! changes (`plan`). It changes nothing unless all of the changes pass its own checks (`data_loss`,
-//! `lockout`) and the cluster's validation. The module `reconciler` runs these steps, both for this
+//! changes (`plan`). It changes nothing unless all of the changes pass its own checks (for data
+//! loss and lockouts) and the cluster's validation. The module `reconciler` runs these steps, both for this
 //! command and for the HTTP API (`remote`).
 
 mod change;
 mod connectors;
-mod data_loss;
 mod export;
 mod file;
 mod jobs;
@@ -71,12 +70,12 @@ pub(crate) struct Apply {
     /// Only show and validate the changes. Exits with 4 if there are any
     #[arg(long, alias = "dry-run")]
     diff: bool,
-    /// Also remove what the file's sections do not list. Internal topics and secrets are never
-    /// removed
+    /// Also remove what the file's sections do not list. Internal topics, protected topics and
+    /// secrets are never removed
     #[arg(long)]
     prune: bool,
-    /// Allow changes that delete topics, users, ACLs, subjects or jobs, lower retention or the
-    /// minimum compaction lag, or change a cleanup policy
+    /// Allow changes that delete topics, users, ACLs, subjects or jobs, and configuration changes
+    /// that delete records, such as a lower retention
     #[arg(long)]
     allow_destructive: bool,
     /// Allow changes that delete your own user, or may take away your permission to change ACLs

@@ -9,16 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use tailwater_client::security::site::site_of_user;
 use tailwater_client::security::{Acl, Operation, Permission, ResourceType};
 use tailwater_client::{ConfigChange, ConfigResource, DescribedConfigs, NewTopic, QuotaEntity};
+use tailwater_metadata::config::PROTECTION_CONFIG;
 use tailwater_terminal::counted;
 
 use super::change::{Action, Change};
-use super::data_loss::data_loss;
 use super::file::{DEFAULT, Scalar, TopicEntry, Values};
 use super::lockout::may_lock_out;
-use super::spec::{Limits, Problem, Spec, to_path, why_ineffective};
+use super::spec::{Limits, Problem, Spec, to_path};
 use super::state::{ClusterState, TopicState, managed_values};
 use super::users::is_generated;
-use crate::acls::format_acl;
+use crate::acls::{check_new, format_acl};
 use crate::configs::is_broker_key;
 use crate::quotas::short_name;
 
@@ -127,6 +127,18 @@ impl Plan {
         plan
     }
 
+    /// Returns the topics that the plan deletes.
+    pub(super) fn deleted_topics(&self) -> Vec<&str> {
+        let names = self
+            .changes
+            .iter()
+            .filter_map(|change| match &change.action {
+                Action::DeleteTopic(name) => Some(name.as_str()),
+                _ => None,
+            });
+        names.collect()
+    }
+
     /// Cancels the planned deletion of each topic for which `is_kept` returns true.
     pub(super) fn keep_topics(&mut self, is_kept: impl Fn(&str) -> bool) {
         self.changes
@@ -208,7 +220,6 @@ impl Plan {
             &resource,
             &topic.configs,
             &current.configs,
-            &[&current.configs],
             &["topics", name],
         );
     }
@@ -243,37 +254,19 @@ impl Plan {
             }
         }
 
-        // A change of the cluster default affects every running broker.
-        let running = state
-            .brokers
-            .iter()
-            .filter(|(resource, _)| **resource != ConfigResource::ClusterDefault);
-        let running: Vec<&DescribedConfigs> = running.map(|(_, entries)| entries).collect();
         let nothing = Values::new();
         for (resource, current) in &state.brokers {
             let values = desired.get(resource).unwrap_or(&nothing);
-            let affected = match resource {
-                ConfigResource::ClusterDefault => running.clone(),
-                _ => vec![current],
-            };
-            self.configs(
-                resource,
-                values,
-                current,
-                &affected,
-                &["brokers", &name(resource)],
-            );
+            self.configs(resource, values, current, &["brokers", &name(resource)]);
         }
     }
 
-    /// Adds one atomic change of a resource's configuration. `affected` has the effective values
-    /// that the change may replace, which decide whether the change is destructive.
+    /// Adds one atomic change of a resource's configuration.
     fn configs(
         &mut self,
         resource: &ConfigResource,
         desired: &Values,
         current: &DescribedConfigs,
-        affected: &[&DescribedConfigs],
         path: &[&str],
     ) {
         // Find the values to set.
@@ -296,7 +289,9 @@ impl Plan {
             // Kafka sets this default itself, and rejects its removal (KIP-966).
             let is_required =
                 *resource == ConfigResource::ClusterDefault && key == "min.insync.replicas";
-            if self.prunes && !is_required && !desired.contains_key(key) {
+            // Only an explicit `false` lifts a protection.
+            let is_protection = key == PROTECTION_CONFIG && old == "true";
+            if self.prunes && !is_required && !is_protection && !desired.contains_key(key) {
                 differences.push(ConfigDifference {
                     key,
                     old: Some(old),
@@ -318,17 +313,8 @@ impl Plan {
             .iter()
             .map(|ConfigDifference { key, old, new }| transition(key, *old, *new));
         let action = Action::AlterConfigs(resource.clone(), changes.collect());
-        let mut change = Change::new(action, details.collect(), to_path(path));
-
-        change.destructive =
-            differences
-                .iter()
-                .find_map(|ConfigDifference { key, new, .. }| {
-                    affected
-                        .iter()
-                        .find_map(|entries| data_loss(entries, key, *new))
-                });
-        self.changes.push(change);
+        self.changes
+            .push(Change::new(action, details.collect(), to_path(path)));
     }
 
     /// Plans the quotas of all entities.
@@ -420,7 +406,9 @@ impl Plan {
         });
 
         for acl in added {
-            if let Some(reason) = why_ineffective(&acl) {
+            // Only new ACLs are checked, so that an export matches its cluster. In a file, a literal
+            // name can end with `*` only because of an explicit `pattern`.
+            if let Err(reason) = check_new(&acl, true) {
                 self.problems.push(Problem::new(
                     &["acls"],
                     format!("{}: {reason}", format_acl(&acl)),

@@ -19,6 +19,7 @@ use anyhow::Context as _;
 use tailwater_analytics_api::{AnalyticsClient, AnalyticsError, JobKind};
 use tailwater_apply_api::{ApplyOptions, ChangeOutcome};
 use tailwater_client::{Error, block_on};
+use tailwater_metadata::config::{DataLoss, PROTECTION_CONFIG};
 use tailwater_schema::{RegistryClient, RegistryError};
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::counted;
@@ -28,6 +29,7 @@ use super::plan::Plan;
 use super::spec::{Problem, Spec};
 use super::state::{ApplyScope, ClusterState, fenced_broker_warnings};
 use super::{connectors, jobs, links, origin, schemas, users};
+use crate::configs::data_loss;
 
 /// How long to wait for the brokers to report the applied changes.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,6 +67,17 @@ impl Reconciler<'_> {
         let state = ClusterState::read(client, Some(spec), self.scope)?;
         let mut plan = Plan::new(spec, &state, prunes, caller);
 
+        for change in &mut plan.changes {
+            if let Action::AlterConfigs(resource, changes) = &change.action {
+                change.destructive = data_loss(client, resource, changes)?.map(DataLoss::reason);
+            }
+        }
+
+        // The broker would refuse to delete a protected topic, which would stop the run halfway.
+        let protection =
+            block_on(client.topic_config_values(&plan.deleted_topics(), PROTECTION_CONFIG))?;
+        plan.keep_topics(|topic| protection.get(topic).is_some_and(|value| value == "true"));
+
         // Mirrors belong to their links, so they are never pruned as topics.
         if let Some(desired) = &spec.links {
             links::plan(client, desired, prunes, &mut plan)?;
@@ -94,11 +107,7 @@ impl Reconciler<'_> {
 
         // A view's topic is deleted only together with the view. If the service is not available,
         // the plan shows that topic like any other deletion.
-        let deletes_topics = plan
-            .changes
-            .iter()
-            .any(|change| matches!(change.action, Action::DeleteTopic(_)));
-        if deletes_topics
+        if !plan.deleted_topics().is_empty()
             && let Some(service) = self.services.analytics_if_known()?
             && let Ok(Some(views)) = jobs::export(&service, JobKind::View)
         {

@@ -6,10 +6,9 @@
 //! sections alone.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 
 use tailwater_analytics_api::{JobKind, JobSpec};
-use tailwater_client::security::{Acl, NamePattern, Operation, Permission};
+use tailwater_client::security::{Acl, NamePattern, Permission};
 use tailwater_client::{ConfigResource, QuotaEntity};
 use tailwater_terminal::Usage;
 
@@ -239,18 +238,6 @@ fn parse_acl_entry(entry: &AclEntry) -> Result<Vec<Acl>, Usage> {
     }
     acls::check_mqtt_rules(&all)?;
     Ok(all)
-}
-
-/// Returns why an ACL can never match a request. Brokers accept such ACLs, so `apply` rejects only
-/// new ones.
-pub(super) fn why_ineffective(acl: &Acl) -> Option<&'static str> {
-    if acl.operation != Operation::All && !acl.resource.operations().contains(&acl.operation) {
-        return Some("this resource type has no such operation");
-    }
-    // Newer Kafka versions accept CIDR blocks.
-    let address = acl.host.split('/').next().unwrap_or_default();
-    (&*acl.host != "*" && address.parse::<IpAddr>().is_err())
-        .then_some("the host must be an IP address or *")
 }
 
 fn parse_quotas(entries: &[QuotaEntry], problems: &mut Vec<Problem>) -> Vec<(QuotaEntity, Limits)> {

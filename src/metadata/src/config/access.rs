@@ -35,16 +35,29 @@ pub(super) fn principals(text: &str) -> Result<BTreeSet<String>, AccessSyntaxErr
     parts(text, ';').map(principal).collect()
 }
 
-/// Parses `NAME=User:a,Group:b;NAME=...`.
+/// Parses a role's member. A slip such as `group: devs` would exempt the members from the role's
+/// DENY ACLs, so the type may have any case, and spaces around the colon are ignored.
+fn member(text: &str) -> Result<String, AccessSyntaxError> {
+    let written = principal(text)?;
+    let (kind, name) = text.split_once(':').unwrap_or_default();
+    let mut known = ["User", "Group"].into_iter();
+    let kind = known.find(|known| known.eq_ignore_ascii_case(kind.trim()));
+    Ok(kind.map_or(written, |kind| format!("{kind}:{}", name.trim())))
+}
+
+/// Parses `NAME=User:a,Group:b;NAME=...`. A role that is listed twice has the members of both.
 pub(super) fn roles(text: &str) -> Result<BTreeMap<String, Vec<String>>, AccessSyntaxError> {
-    let role = |text: &str| {
-        let (name, members) = text
+    let mut roles: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for role in parts(text, ';') {
+        let (name, listed) = role
             .split_once('=')
-            .ok_or_else(|| AccessSyntaxError::Role(text.to_owned()))?;
-        let members: Result<_, AccessSyntaxError> = parts(members, ',').map(principal).collect();
-        Ok((name.trim().to_owned(), members?))
-    };
-    parts(text, ';').map(role).collect()
+            .ok_or_else(|| AccessSyntaxError::Role(role.to_owned()))?;
+        let members = roles.entry(name.trim().to_owned()).or_default();
+        for text in parts(listed, ',') {
+            members.push(member(text)?);
+        }
+    }
+    Ok(roles)
 }
 
 impl BrokerSettings {

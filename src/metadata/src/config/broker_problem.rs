@@ -34,6 +34,42 @@ impl BrokerProblem {
     /// problems. DescribeConfigs returns it only if it is the only key requested.
     pub const CONFIG: &str = "broker.problems";
 
+    /// All problems, the most serious first.
+    pub const ALL: [Self; 9] = [
+        Self::JournalStalled,
+        Self::TakeoverPending,
+        Self::DiskFull,
+        Self::BucketConflict,
+        Self::BucketFailing,
+        Self::BucketDetached,
+        Self::BalancerBlocked,
+        Self::ClockSkewed,
+        Self::ClockUnconfirmed,
+    ];
+
+    /// Returns whether the broker rejects some or all writes because of this problem.
+    pub fn fails_writes(self) -> bool {
+        matches!(
+            self,
+            Self::JournalStalled | Self::TakeoverPending | Self::DiskFull | Self::BucketConflict
+        )
+    }
+
+    /// Returns a few words for a report, such as `full disk`.
+    pub fn summary(self) -> &'static str {
+        match self {
+            Self::DiskFull => "full disk",
+            Self::BucketFailing => "bucket errors",
+            Self::BucketConflict => "bucket conflict",
+            Self::BucketDetached => "detached bucket",
+            Self::BalancerBlocked => "blocked balancer",
+            Self::ClockSkewed => "skewed clock",
+            Self::ClockUnconfirmed => "unconfirmed clock",
+            Self::TakeoverPending => "unavailable diskless partitions",
+            Self::JournalStalled => "stalled diskless partitions",
+        }
+    }
+
     /// Returns whether this problem is listed in a broker's `configs`, which are values by key.
     pub fn is_in(self, configs: &BTreeMap<String, String>) -> bool {
         let names = configs.get(Self::CONFIG);

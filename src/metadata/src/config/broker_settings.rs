@@ -46,8 +46,8 @@ pub struct BrokerSettings {
     dynamic_default: BTreeMap<String, String>,
     /// This broker's own dynamic values.
     dynamic_broker: BTreeMap<String, String>,
-    /// Whether these are the settings of a cluster's node, which ignores its static
-    /// [`MIN_ISR_CONFIG`].
+    /// Whether these are the settings of a cluster's node, whose static [`MIN_ISR_CONFIG`] takes
+    /// effect only through the cluster-wide value.
     is_clustered: bool,
     /// Whether all topics are pinned. See [`Self::with_pinned_topics`].
     pub(super) pins_topics: bool,
@@ -251,15 +251,50 @@ impl BrokerSettings {
     /// Checks that the static configuration does not ask a standalone broker for replication.
     ///
     /// # Errors
-    /// `InvalidConfig` if `default.replication.factor` is above 1.
+    /// `InvalidConfig` if a replication factor or a minimum ISR size is above 1.
     pub fn check_standalone(&self) -> Result<(), MetadataError> {
-        match self.static_value("default.replication.factor") {
-            None | Some("1") => Ok(()),
-            Some(value) => Err(MetadataError::InvalidConfig(format!(
-                "Invalid value {value} for configuration default.replication.factor: this broker \
-                 supports only 1. A standalone broker has one replica of each partition; use \
-                 --voters to run a cluster."
-            ))),
+        for name in [
+            "default.replication.factor",
+            MIN_ISR_CONFIG,
+            "offsets.topic.replication.factor",
+            "transaction.state.log.min.isr",
+            "transaction.state.log.replication.factor",
+        ] {
+            if let Some(value) = self.static_value(name).filter(|value| *value != "1") {
+                return Err(MetadataError::InvalidConfig(format!(
+                    "Invalid value {value} for configuration {name}: this broker supports only 1. \
+                     A standalone broker has one replica of each partition; use --voters to run a \
+                     cluster."
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the static `min.insync.replicas`, which a cluster's node reports when it registers.
+    pub fn static_min_isr(&self) -> Option<i32> {
+        self.static_value(MIN_ISR_CONFIG)?.parse().ok()
+    }
+
+    /// Returns a warning if a cluster does not give its topics this node's static
+    /// `min.insync.replicas`.
+    pub fn min_isr_warning(&self) -> Option<String> {
+        let configured = self.static_min_isr()?;
+        let in_effect: i32 = self.number(MIN_ISR_CONFIG);
+        let replicas: i32 = self.number("default.replication.factor");
+        if configured != in_effect {
+            Some(format!(
+                "{MIN_ISR_CONFIG}={configured} is overridden by the cluster default of \
+                 {in_effect}; to change that, run `tailwater configs set \
+                 {MIN_ISR_CONFIG}={configured}`"
+            ))
+        } else if configured > replicas {
+            Some(format!(
+                "{MIN_ISR_CONFIG}={configured} is capped at each topic's replication factor, and \
+                 default.replication.factor is {replicas}"
+            ))
+        } else {
+            None
         }
     }
 

@@ -2,6 +2,7 @@
 
 use super::broker_keys::{broker_key, broker_keys};
 use super::key::Key;
+use super::protection::{PROTECTION_CONFIG, is_state_topic};
 use super::topic_keys::{TOPIC_KEYS, TopicKey};
 use super::{BrokerScope, BrokerSettings, ConfigEntry, ConfigSource, ConfigSynonym, ConfigType};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,17 +27,19 @@ impl Listing<'_> {
 
 /// Returns a topic's configuration entries, sorted by name.
 pub fn topic_entries(
+    topic: &str,
     settings: &BrokerSettings,
     overrides: &BTreeMap<String, String>,
     listing: Listing<'_>,
 ) -> Vec<ConfigEntry> {
     let wanted = TOPIC_KEYS.iter().filter(|key| listing.wants(key.key.name));
     wanted
-        .map(|key| topic_entry(key, settings, overrides, listing))
+        .map(|key| topic_entry(topic, key, settings, overrides, listing))
         .collect()
 }
 
 fn topic_entry(
+    topic: &str,
     key: &TopicKey,
     settings: &BrokerSettings,
     overrides: &BTreeMap<String, String>,
@@ -64,11 +67,12 @@ fn topic_entry(
     }
 
     // `storage.mode` and `remote.storage.enable` imply each other's value, which comes before the
-    // broker's default.
+    // broker's default. The default of `deletion.protection` depends on the topic's name.
     let value = overrides
         .get(name)
         .cloned()
         .or_else(|| super::tiering::implied_value(overrides, name))
+        .or_else(|| (name == PROTECTION_CONFIG).then(|| is_state_topic(topic).to_string()))
         .or_else(|| settings.topic_value(name))
         .map(|value| settings.effective_value(&key.key, value));
     let source = synonyms

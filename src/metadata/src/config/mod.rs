@@ -13,12 +13,14 @@ mod broker_problem;
 mod broker_settings;
 pub(crate) mod client_match;
 mod controller_keys;
+mod data_loss;
 mod describe;
 mod double;
 mod group_keys;
 mod key;
 mod link_keys;
 mod plugins;
+pub(crate) mod protection;
 mod replica_fetch;
 mod resource_keys;
 mod server_keys;
@@ -38,8 +40,12 @@ pub use balancer::{BalancerConfig, BalancerMode, LEADER_RACK_CONFIG};
 pub use broker_problem::BrokerProblem;
 pub use broker_settings::{BrokerScope, BrokerSettings, DocumentedKey};
 pub use client_match::PlainPattern;
+pub use data_loss::{DataLoss, DescribedValue, NewValues};
 pub use describe::{Listing, broker_entries, topic_entries};
 pub(crate) use link_keys::link_default;
+pub use protection::{
+    PROTECTION_CONFIG, forbids_trim, is_state_topic, protected_error, releases_user_state,
+};
 pub use replica_fetch::{ReplicaFetchConfig, ThrottledReplicas};
 pub(crate) use resource_keys::check_stored_resource;
 pub use resource_keys::{
@@ -69,6 +75,9 @@ pub(crate) const MIN_ISR_CONFIG: &str = "min.insync.replicas";
 /// voters, and that new topics therefore default to three replicas. It is not a key: clients can
 /// neither see nor change it.
 pub(crate) const REPLICATED_MARKER: &str = "tailwater.replicated.by.default";
+/// Another such entry. It records that a client has chosen the cluster-wide [`MIN_ISR_CONFIG`],
+/// which then overrides the nodes' static values.
+pub(crate) const CHOSEN_MIN_ISR_MARKER: &str = "tailwater.min.insync.replicas.chosen";
 /// The number of voters from which topics are replicated by default.
 pub(crate) const REPLICATING_VOTERS_MIN: usize = 3;
 /// The broker key that, set to `*`, keeps new replicas off a broker (KIP-1066).

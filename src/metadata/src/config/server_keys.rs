@@ -300,6 +300,14 @@ pub(super) const SERVER_KEYS: &[BrokerKey] = &[
          longer deduplicated.",
     )),
     dynamic(Key::works(
+        "remote.deletion.grace.ms",
+        LONG,
+        "86400000",
+        at_least(0),
+        "Milliseconds for which the bucket keeps the records of a deleted topic, so that it can \
+         be restored. A change applies to later deletions. Not a Kafka configuration.",
+    )),
+    dynamic(Key::works(
         "remote.list.offsets.request.timeout.ms",
         LONG,
         "30000",

@@ -72,6 +72,7 @@ fn default_topic_config_matches_kafka() {
     let expected = TopicConfig {
         shard_width: None,
         is_pinned: false,
+        is_protected: false,
         min_insync_replicas: 1,
         unclean_leader_election: false,
         delete: true,
@@ -272,6 +273,7 @@ fn validates_types_and_ranges_like_kafka() {
 fn entries_report_source_and_synonyms() {
     let settings = settings(&[("message.max.bytes", "2000")]).unwrap();
     let entries = topic_entries(
+        "t",
         &settings,
         &[("retention.ms".to_owned(), "5".to_owned())].into(),
         ALL,
@@ -329,7 +331,7 @@ fn lists_only_requested_keys() {
         synonyms: false,
         documentation: false,
     };
-    let entries = topic_entries(&BrokerSettings::default(), &BTreeMap::new(), listing);
+    let entries = topic_entries("t", &BrokerSettings::default(), &BTreeMap::new(), listing);
     assert_eq!(entries.len(), 1);
     assert_eq!(
         (entries[0].synonyms.len(), entries[0].documentation.as_ref()),

@@ -26,6 +26,9 @@ pub struct TopicConfig {
     /// Whether the topic is read-only, because its producers are being switched over to another
     /// cluster.
     pub is_frozen: bool,
+    /// `deletion.protection`: the broker rejects the topic's deletion, DeleteRecords, and
+    /// configuration changes that delete records. It is true by default for the state topics.
+    pub is_protected: bool,
     /// Whether `cleanup.policy` includes `delete`, which enables retention.
     pub delete: bool,
     /// Whether `cleanup.policy` includes `compact`, which requires every record to have a key.
@@ -144,7 +147,20 @@ pub enum Compression {
 }
 
 impl TopicConfig {
-    /// Applies `overrides` on top of the broker's settings. Both were validated when they were set.
+    /// Returns the configuration of the topic `name`.
+    pub fn of_topic(
+        name: &str,
+        settings: &BrokerSettings,
+        overrides: &BTreeMap<String, String>,
+    ) -> Self {
+        Self {
+            is_protected: super::protection::is_protected(name, overrides),
+            ..Self::resolve(settings, overrides)
+        }
+    }
+
+    /// Applies `overrides` on top of the broker's settings, for a topic that is not a state topic.
+    /// Both were validated when they were set.
     pub fn resolve(settings: &BrokerSettings, overrides: &BTreeMap<String, String>) -> Self {
         let resolver = Resolver {
             settings,
@@ -196,6 +212,7 @@ impl TopicConfig {
             timestamp_after_max_ms: resolver.number("message.timestamp.after.max.ms"),
             compression: resolver.compression(),
             is_frozen: overrides.contains_key(crate::link::FROZEN_CONFIG),
+            is_protected: resolver.text(super::PROTECTION_CONFIG) == "true",
             write_caching: may_wait && resolver.text("write.caching") == "true",
             flush_ms: resolver.number("flush.ms"),
             flush_bytes: resolver.number("flush.bytes"),

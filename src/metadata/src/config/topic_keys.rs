@@ -158,6 +158,16 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
     )
     .default_from("log.cleaner.delete.retention.ms"),
     Key::works(
+        super::PROTECTION_CONFIG,
+        BOOLEAN,
+        "false",
+        ANY,
+        "If true, DeleteTopics, DeleteRecords and configuration changes that delete records fail \
+         with POLICY_VIOLATION. The default is true for the state topics of the broker and its \
+         services. Not a Kafka configuration.",
+    )
+    .without_broker_default(),
+    Key::works(
         super::DEAD_LETTER_ENABLE_CONFIG,
         BOOLEAN,
         "false",

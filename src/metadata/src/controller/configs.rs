@@ -13,8 +13,9 @@ use super::cluster::check_per_broker_keys;
 use super::shard_placement::check_shard_width;
 use super::{Controller, Decision, reject_duplicates, split_duplicates};
 use crate::config::{
-    Alteration, BUCKET_CONFLICT_CONFIG, BrokerScope, ConfigChange, ConfigResource, MIN_ISR_CONFIG,
-    REPLICATED_MARKER, ResourceKind, tiering,
+    Alteration, BUCKET_CONFLICT_CONFIG, BrokerScope, CHOSEN_MIN_ISR_MARKER, ConfigChange,
+    ConfigResource, MIN_ISR_CONFIG, Overrides, PROTECTION_CONFIG, REPLICATED_MARKER, ResourceKind,
+    protection, tiering,
 };
 use crate::image::Topic;
 use crate::limits::{BROKER_CONFIGS, config_usage, resource_usage};
@@ -22,7 +23,7 @@ use crate::nodes::Nodes;
 use crate::record::MetadataRecord;
 use crate::request::ItemResults;
 use crate::topic_name::check_topic_name;
-use crate::{Item, MetadataError, Requester};
+use crate::{Item, METADATA_FORMAT_FEATURE, MetadataError, Requester, SECOND_LEVEL};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -94,6 +95,7 @@ impl Controller {
         let Some(record) = self.check_alteration(change)? else {
             return Ok(());
         };
+        self.check_protection(&record)?;
         let owner = match &record {
             MetadataRecord::SetTopicOverrides { id, overrides } => {
                 self.admit_topic_configs(*id, overrides, requester)?
@@ -146,6 +148,39 @@ impl Controller {
         }
     }
 
+    /// Checks that the configuration change in `record` deletes no records of a protected topic.
+    fn check_protection(&self, record: &MetadataRecord) -> Result<(), MetadataError> {
+        let image = self.state.image();
+        let settings = image.settings();
+        let with_own_values = |values: Option<&Overrides>| {
+            settings.with_dynamic(BrokerScope::ThisBroker, values.cloned().unwrap_or_default())
+        };
+
+        match record {
+            MetadataRecord::SetTopicOverrides { id, overrides } => {
+                let topic = image.topic_by_id(*id).expect("altered topic exists");
+                protection::check_supported(&topic.name, overrides, image)?;
+                protection::check_topic_change(topic, overrides, settings)
+            }
+            // In a cluster, this node's own values must not hide the effect on the other nodes.
+            MetadataRecord::SetBrokerValues { scope, values } if self.is_clustered() => {
+                let old = with_own_values(None);
+                let new = old.with_dynamic(*scope, values.clone());
+                protection::check_default_change(image, &old, &new)
+            }
+            MetadataRecord::SetBrokerValues { scope, values } => {
+                let new = settings.with_dynamic(*scope, values.clone());
+                protection::check_default_change(image, settings, &new)
+            }
+            MetadataRecord::SetBrokerConfigs { id, values } => {
+                let cluster = image.cluster();
+                let old = with_own_values(cluster.and_then(|cluster| cluster.broker_configs(*id)));
+                protection::check_default_change(image, &old, &with_own_values(Some(values)))
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn check_topic_alteration(
         &self,
         change: &ConfigChange,
@@ -158,6 +193,15 @@ impl Controller {
         // those over, so that a client cannot remove them.
         let current = topic.overrides.clone().into_iter();
         overrides.extend(current.filter(|(name, _)| name.starts_with("link.")));
+
+        // AlterConfigs removes whatever it does not list, which must not lift a protection.
+        if matches!(change.alteration, Alteration::Replace(_))
+            && topic.config.is_protected
+            && let Some(value) = topic.overrides.get(PROTECTION_CONFIG)
+        {
+            let entry = overrides.entry(PROTECTION_CONFIG.to_owned());
+            entry.or_insert_with(|| value.clone());
+        }
 
         super::mirrors::check_alterable(topic, &overrides)?;
         tiering::check_mode_change(&topic.overrides, &overrides)?;
@@ -196,10 +240,18 @@ impl Controller {
             }
             values.insert(BUCKET_CONFLICT_CONFIG.to_owned(), conflict.clone());
         }
-        // Keep the hidden entry which records that the cluster has had three voters, and so
-        // replicates by default. Clients cannot see the entry, so they cannot remove it either.
-        if let Some(marker) = current.get(REPLICATED_MARKER) {
-            values.insert(REPLICATED_MARKER.to_owned(), marker.clone());
+        // Keep the hidden entries. Clients cannot see them, so they cannot remove them either.
+        for name in [REPLICATED_MARKER, CHOSEN_MIN_ISR_MARKER] {
+            if let Some(marker) = current.get(name) {
+                values.insert(name.to_owned(), marker.clone());
+            }
+        }
+        let image = self.state.image();
+        if self.is_clustered()
+            && values.get(MIN_ISR_CONFIG) != current.get(MIN_ISR_CONFIG)
+            && image.has_feature(METADATA_FORMAT_FEATURE, SECOND_LEVEL)
+        {
+            values.insert(CHOSEN_MIN_ISR_MARKER.to_owned(), "true".to_owned());
         }
 
         check_per_broker_keys(&values)?;

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::MetadataError;
 use crate::cluster::{TEST_LEVEL, TEST_LEVEL_TOPIC};
-use crate::config::{Overrides, tiering, topic_overrides};
+use crate::config::{Overrides, protection, tiering, topic_overrides};
 use crate::image::is_internal_topic;
 use crate::record::MetadataRecord;
 use crate::request::ItemResults;
@@ -85,6 +85,7 @@ impl Controller {
         self.check_name(&topic.name, existing)?;
         let mut overrides = topic_overrides(&topic.configs, self.state.image().settings())?;
         self.check_tiering(&topic.name, &Overrides::new(), &overrides)?;
+        protection::check_supported(&topic.name, &overrides, self.state.image())?;
         self.check_leader_rack(&Overrides::new(), &overrides)?;
         check_shard_width(&topic.name, &Overrides::new(), &overrides)?;
 

@@ -12,6 +12,7 @@ use tailwater_metadata::MetadataError;
 use tailwater_metadata::config::{
     Alteration, ConfigChange, ConfigOperation, ConfigResource, DEAD_LETTER_COPY_CONFIG,
     DEAD_LETTER_OWNER_CONFIG, DEAD_LETTER_TOPIC_CONFIG, DELETE, ResourceKind, SET,
+    releases_user_state,
 };
 use tailwater_security::Operation;
 use tailwater_shards::{YieldBudget, YieldingIterator, yield_now};
@@ -112,7 +113,13 @@ async fn alter(
 
         // Check the permission first. A group's change may then need further permissions for its
         // dead-letter topic. Any other change may name a TLS keystore, which must be loadable.
-        let rejection = if let Some(denied) =
+        let ConfigResource { kind, name } = &change.resource;
+        let is_release = *kind == ResourceKind::Topic
+            && releases_user_state(name, &change.alteration)
+            && authorizer.authorize_topic(Operation::Delete, name);
+        let rejection = if is_release {
+            None
+        } else if let Some(denied) =
             authorize_config(&authorizer, Operation::AlterConfigs, &change.resource)
         {
             Some(denied)

@@ -161,7 +161,7 @@ fn describe(
         return undescribed(result, POLICY_VIOLATION);
     }
 
-    let entries = shard.broker.created_topic_configs(created);
+    let entries = shard.broker.created_topic_configs(&result.name, created);
     let bytes = |entry: &ConfigEntry| {
         size_of::<CreatableTopicConfigs>()
             + entry.name.len()

@@ -162,7 +162,7 @@ api_table! {
         DescribeConfigs: Exclusive, Budgeted, [DescribeConfigs Topic, DescribeConfigs Group, DescribeConfigs Cluster, Describe Topic]
             => describe_configs::handle.await;
         AlterConfigs: Exclusive, Small, [AlterConfigs Topic, AlterConfigs Group, AlterConfigs Cluster, Alter Cluster, Read Topic, Write Topic] => alter_configs::replace.await;
-        IncrementalAlterConfigs: Exclusive, Small, [AlterConfigs Topic, AlterConfigs Group, AlterConfigs Cluster, Alter Cluster, Read Topic, Write Topic] => alter_configs::change.await;
+        IncrementalAlterConfigs: Exclusive, Small, [AlterConfigs Topic, AlterConfigs Group, AlterConfigs Cluster, Alter Cluster, Delete Topic, Read Topic, Write Topic] => alter_configs::change.await;
         DescribeLogDirs: Exclusive, FromOthers, [Describe Cluster] => describe_log_dirs::handle.await;
         CreatePartitions: Exclusive, Small, [Alter Topic] => create_partitions::handle.await;
         DeleteGroups: Exclusive, Budgeted, [Delete Group] => delete_groups::handle.await;

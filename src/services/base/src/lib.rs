@@ -116,7 +116,7 @@ pub use server::{ConnectionLimits, Peer, serve_router};
 pub use share::{Administrator, check_share, fits_outside_reserve};
 pub use socket::{CertifiedName, ClientStream, Socket};
 pub use state_budget::StateKind;
-pub use state_topic::{create_state_topic, missing_topic_permission};
+pub use state_topic::{create_state_topic, delete_state_topic, missing_topic_permission};
 pub use tailwater_fair_share::{Priority, Usage};
 pub use workers::{Cancellation, WorkerPool};
 

@@ -1,11 +1,11 @@
-//! Creates the compacted topics in which services keep their state, such as the registry's
+//! Creates and deletes the topics in which services keep their state, such as the registry's
 //! `_schemas`, and checks a service's permissions on them.
 //!
 //! The broker protects the services' state by reserving its names. Signed records would also work
 //! on Apache Kafka, but they need a key that all instances share, and other registries could no
 //! longer write `_schemas`.
 
-use tailwater_client::{Client, Error, ErrorCode, NewTopic, Tokio};
+use tailwater_client::{Client, ConfigChange, Error, ErrorCode, NewTopic, Tokio};
 use tailwater_security::Operation::{self, Create, DescribeConfigs, Read, Write};
 
 const REPLICAS: usize = 3;
@@ -62,6 +62,22 @@ pub async fn create_state_topic(
         Err(error) if error.error_code() != Some(ErrorCode::TopicAlreadyExists) => Err(error),
         _ => Ok(()),
     }
+}
+
+/// Deletes the state topic of a job or a stream, and lifts the broker's protection if there is one.
+/// Both steps need only the permission Delete.
+///
+/// # Errors
+/// Fails if the topic does not exist, or the user may not delete it.
+pub async fn delete_state_topic(client: &mut Client<Tokio>, name: &str) -> Result<(), Error> {
+    match Box::pin(client.delete_topic(name)).await {
+        Err(error) if error.error_code() == Some(ErrorCode::PolicyViolation) => {}
+        deleted => return deleted,
+    }
+
+    let lift = ConfigChange::Set("deletion.protection".to_owned(), "false".to_owned());
+    Box::pin(client.alter_configs(name, &[lift], APPLY)).await?;
+    Box::pin(client.delete_topic(name)).await
 }
 
 /// Returns the first of `Read`, `Write` and `DescribeConfigs` that the client's user lacks on a

@@ -7,8 +7,10 @@
 use super::Description;
 use std::slice::from_ref;
 
-use tailwater_client::{ConfigChange, ConfigResource};
-use tailwater_metadata::config::BrokerSettings;
+use tailwater_client::{ConfigChange, ConfigResource, DescribedConfigs};
+use tailwater_metadata::config::{
+    BrokerSettings, DataLoss, DescribedValue, NewValues, PROTECTION_CONFIG,
+};
 
 use crate::error::{ConsoleError, Result};
 use crate::kafka::{Kafka, why_without_effect};
@@ -21,6 +23,7 @@ pub(crate) struct ConfigEdit {
     change: ConfigChange,
     /// Whether the value must be left out of the confirmation and the log.
     is_secret: bool,
+    deletes_data: bool,
     /// The labels and values that the confirmation page lists.
     pub(super) details: Vec<(String, String)>,
     /// The page that shows the change's effect.
@@ -43,7 +46,8 @@ impl ConfigEdit {
             }
         };
 
-        let entry = client.resource_configs(&resource).await?.remove(key);
+        let entries = client.resource_configs(&resource).await?;
+        let entry = entries.get(key);
         // Reject an unknown broker key here, because Kafka stores a misspelled key without an
         // error. A key that the broker does not list is accepted if it is a known key, possibly
         // with a listener prefix.
@@ -55,15 +59,15 @@ impl ConfigEdit {
 
         // Collect what the confirmation shows: the current value, and reasons why the change may
         // have no effect.
-        let mut notes = Vec::from_iter(entry.as_ref().and_then(why_without_effect));
+        let mut notes = Vec::from_iter(entry.and_then(why_without_effect));
         if broker.is_some() && fields.get("scope") == Some("cluster") {
             resource = ConfigResource::ClusterDefault;
-            if entry.as_ref().is_some_and(|entry| entry.is_override) {
+            if entry.is_some_and(|entry| entry.is_override) {
                 notes.push("This broker keeps its own value until you reset that.");
             }
         }
         let mut details = Vec::new();
-        if let Some(value) = entry.as_ref().and_then(|entry| entry.value.as_deref()) {
+        if let Some(value) = entry.and_then(|entry| entry.value.as_deref()) {
             details.push(("Current value".to_owned(), value.to_owned()));
         }
         for note in notes {
@@ -78,7 +82,12 @@ impl ConfigEdit {
             _ => ConfigChange::Reset(key.to_owned()),
         };
 
-        let is_secret = entry.as_ref().map_or_else(
+        let loss = Box::pin(data_loss(client, &resource, &entries, &change)).await?;
+        if let Some(loss) = loss {
+            details.push(("Why data is deleted".to_owned(), loss.reason().to_owned()));
+        }
+
+        let is_secret = entry.map_or_else(
             || BrokerSettings::is_secret(key),
             |entry| entry.is_sensitive,
         );
@@ -86,6 +95,7 @@ impl ConfigEdit {
             resource,
             change,
             is_secret,
+            deletes_data: loss.is_some(),
             details,
             destination,
         })
@@ -124,12 +134,72 @@ impl ConfigEdit {
     pub(super) fn warning(&self) -> Option<&'static str> {
         let (ConfigChange::Set(key, _) | ConfigChange::Reset(key)) = &self.change;
         let mentions = |words: &[&str]| words.iter().any(|word| key.contains(word));
-        if mentions(&["retention", "cleanup.policy"]) {
+        if self.deletes_data {
             return Some("This setting can make the broker delete messages.");
+        }
+        let protects = matches!(&self.change, ConfigChange::Set(_, value) if value == "true");
+        if key == PROTECTION_CONFIG && !protects {
+            return Some("Without protection, the topic and its messages can be deleted.");
         }
         if mentions(&["listener", "ssl.", "sasl.", "max.connection"]) {
             return Some("A mistake here can keep clients, and this console, from connecting.");
         }
         None
     }
+}
+
+/// Returns how `change` would delete data, if it would. `entries` describe the topic, or the broker
+/// on whose page the change was made.
+async fn data_loss(
+    client: &mut Kafka,
+    resource: &ConfigResource,
+    entries: &DescribedConfigs,
+    change: &ConfigChange,
+) -> Result<Option<DataLoss>> {
+    let (key, value) = match change {
+        ConfigChange::Set(key, value) => (key.as_str(), Some(value.as_str())),
+        ConfigChange::Reset(key) => (key.as_str(), None),
+    };
+    if !DataLoss::depends_on(key) {
+        return Ok(None);
+    }
+    let changes = NewValues::from([(key, value)]);
+
+    let brokers = client.describe_brokers().await?.brokers;
+    match resource {
+        ConfigResource::Topic(_) => {
+            // A broker's value replaces a key that is reset. Not every user may read it.
+            let mut defaults = DescribedConfigs::new();
+            if let Some(id) = brokers.keys().next().filter(|_| value.is_none()) {
+                let described = client.resource_configs(&ConfigResource::Broker(*id)).await;
+                defaults = described.unwrap_or_default();
+            }
+            Ok(DataLoss::of_topic_change(
+                &values(entries),
+                &values(&defaults),
+                &changes,
+            ))
+        }
+        ConfigResource::ClusterDefault => {
+            for id in brokers.into_keys() {
+                let entries = client.resource_configs(&ConfigResource::Broker(id)).await?;
+                if let Some(loss) = DataLoss::of_broker_change(&values(&entries), &changes) {
+                    return Ok(Some(loss));
+                }
+            }
+            Ok(None)
+        }
+        _ => Ok(DataLoss::of_broker_change(&values(entries), &changes)),
+    }
+}
+
+fn values(entries: &DescribedConfigs) -> Vec<DescribedValue<'_>> {
+    let with_values = entries.iter().filter_map(|(name, entry)| {
+        Some(DescribedValue {
+            name,
+            value: entry.value.as_deref()?,
+            is_override: entry.is_override,
+        })
+    });
+    with_values.collect()
 }

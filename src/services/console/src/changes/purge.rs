@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use tailwater_client::{OffsetQuery, Topic};
+use tailwater_metadata::config::{PROTECTION_CONFIG, protected_error};
 
 use super::Description;
 use crate::error::{ConsoleError, Result};
@@ -26,18 +27,17 @@ impl Purge {
     /// Looks up the offsets to delete. Fails unless every record of the topic can be deleted.
     pub(super) async fn plan(client: &mut Kafka, name: &str) -> Result<Self> {
         let topic = kafka::topic(client, name).await?;
-        if topic.is_internal {
-            return Err(ConsoleError::Invalid(format!(
-                "`{name}` is an internal topic. Purging it would destroy the state that the \
-                 brokers or a service keep there."
-            )));
-        }
 
-        // Apache Kafka does not delete the records of a topic that is only compacted. Reject that
-        // for every broker, and before the confirmation.
+        // DeleteRecords has no error message, so explain its rules here, before the confirmation.
         let configs = client.configs(name).await?;
-        let entry = configs.iter().find(|entry| entry.name == "cleanup.policy");
-        let policy = entry.and_then(|entry| entry.value.as_deref());
+        let value = |key: &str| {
+            let entry = configs.iter().find(|entry| entry.name == key);
+            entry.and_then(|entry| entry.value.as_deref())
+        };
+        if value(PROTECTION_CONFIG) == Some("true") {
+            return Err(ConsoleError::Invalid(protected_error(name).to_string()));
+        }
+        let policy = value("cleanup.policy");
         let is_compacted = policy.is_some_and(|policy| policy.contains("compact"));
         if is_compacted && !policy.is_some_and(|policy| policy.contains("delete")) {
             return Err(ConsoleError::Invalid(format!(

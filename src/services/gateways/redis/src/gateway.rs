@@ -17,7 +17,7 @@ use tailwater_feed::{
     describe,
 };
 use tailwater_security::Operation;
-use tailwater_service::{Caller, ConnectedClient, Quota, ServiceContext};
+use tailwater_service::{Caller, ConnectedClient, Quota, ServiceContext, delete_state_topic};
 
 use crate::batch::single_batch_producer;
 use crate::cache::Cache;
@@ -250,10 +250,31 @@ impl User {
         Ok(topic)
     }
 
-    /// Deletes a topic, and returns whether it existed.
+    /// Returns whether a topic is known to have `deletion.protection`.
+    pub(crate) async fn is_protected(&self, name: &str) -> Result<bool> {
+        if !self.may(Operation::DescribeConfigs, name).await? {
+            return Ok(false);
+        }
+        let mut client = self.caller.client().await?;
+        let values = Box::pin(client.topic_config_values(&[name], "deletion.protection")).await?;
+        Ok(values.get(name).is_some_and(|value| value == "true"))
+    }
+
+    /// Deletes a stream's topic, and returns whether it existed.
     pub(crate) async fn delete_topic(&self, name: &str) -> Result<bool> {
         let mut client = self.caller.client().await?;
         let deleted = Box::pin(delete_topic(&mut client, name)).await;
+        self.record_deletion(name, deleted)
+    }
+
+    /// Deletes the topic of a stream's groups, and returns whether it existed.
+    pub(crate) async fn delete_groups_topic(&self, name: &str) -> Result<bool> {
+        let mut client = self.caller.client().await?;
+        let deleted = Box::pin(delete_state_topic(&mut client, name)).await;
+        self.record_deletion(name, deleted.map_err(FeedError::from))
+    }
+
+    fn record_deletion(&self, name: &str, deleted: Result<(), FeedError>) -> Result<bool> {
         self.caller.state(WrittenTopics::default).remove(name);
         if deleted.as_ref().is_err_and(FeedError::is_unknown_topic) {
             return Ok(false);

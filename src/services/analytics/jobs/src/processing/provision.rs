@@ -15,7 +15,7 @@ use tailwater_client::{
     TransactionConfig, TransactionalProducer,
 };
 use tailwater_security::Operation::{Delete, Describe, DescribeConfigs, Read, Write};
-use tailwater_service::{ServiceError, create_state_topic};
+use tailwater_service::{ServiceError, create_state_topic, delete_state_topic};
 use tailwater_source::{SourceError, TopicSnapshot};
 use uuid::Uuid;
 
@@ -418,11 +418,23 @@ pub(crate) async fn delete_own_topics(
     client: &mut Client<Tokio>,
     topics: &BTreeMap<String, Uuid>,
 ) -> Result<(), JobError> {
+    // Begin with a view's topic. If its user has protected it, the job then keeps its state.
+    let is_state = |name: &str| name.starts_with(STATE_TOPIC_PREFIX);
+    let mut topics = Vec::from_iter(topics);
+    topics.sort_by_key(|(name, _)| is_state(name));
+
     for (name, id) in topics {
-        if find(client, name)
-            .await?
-            .is_some_and(|topic| topic.id == *id)
-            && let Err(error) = client.delete_topic(name).await
+        let found = find(client, name).await?;
+        if found.is_none_or(|topic| topic.id != *id) {
+            continue;
+        }
+
+        let deleted = if is_state(name) {
+            delete_state_topic(client, name).await
+        } else {
+            client.delete_topic(name).await
+        };
+        if let Err(error) = deleted
             && error.error_code() != Some(ErrorCode::UnknownTopicOrPartition)
         {
             return Err(ServiceError::from(error).into());

@@ -40,9 +40,17 @@ pub(crate) async fn delete_streams(user: &User, names: &[StreamName]) -> Result<
             ));
         }
         user.require(Operation::Delete, &name.topic).await?;
-        if exists(user, "Delete", name).await? {
-            existing.push(name);
+        if !exists(user, "Delete", name).await? {
+            continue;
         }
+
+        // The broker would reject the deletion too, but only after the groups are gone.
+        if user.is_protected(&name.topic).await? {
+            return Err(RedisError::Invalid(
+                "this key is protected: first set deletion.protection=false on its topic",
+            ));
+        }
+        existing.push(name);
     }
 
     let mut deleted = 0;
@@ -51,7 +59,7 @@ pub(crate) async fn delete_streams(user: &User, names: &[StreamName]) -> Result<
         // Groups belong to their stream's topic ID, so they are gone even if their topic remains.
         let groups = name.groups_topic();
         if user.may(Operation::Delete, &groups).await? {
-            user.delete_topic(&groups).await?;
+            user.delete_groups_topic(&groups).await?;
         }
         deleted += i64::from(user.delete_topic(&name.topic).await?);
     }
