@@ -431,7 +431,8 @@ def test_broker_authorizes_each_user(site):
         ({"host": "localhost"}, "IP address"),
         ({"resource": "GROUP"}, "no such operation"),
     ]:
-        assert cause in site.open.change("create-acl", 400, **(acl | slip))
+        csrf = field(site.open.get("/brokers"), "csrf")
+        assert cause in site.open.get("/changes/create-acl", 400, {"csrf": csrf, **acl, **slip})
     site.open.change("create-acl", **acl)
     alice.shows("/topics", "inbox")
     alice.change("produce", topic="inbox", value="confidential")
