@@ -91,6 +91,7 @@ impl Situation<'_> {
         self.validate_version()?;
         self.validate_replicas()?;
         self.validate_storage()?;
+        self.validate_protection()?;
 
         let desired = self.spec.connection_settings();
         if let Some(set) = &self.observed.stateful_set
@@ -102,6 +103,26 @@ impl Situation<'_> {
                  need new settings: set allowDowntime to go ahead",
                 set.connection_settings
             ));
+        }
+        Ok(())
+    }
+
+    /// Rejects the removal of TLS or SASL without `secure=false`, because no broker would start.
+    fn validate_protection(&self) -> Result<(), String> {
+        let set = self.observed.stateful_set.as_ref();
+        let installed = set.and_then(|set| set.connection_settings.split(' ').next());
+        let is_removed = |layer| {
+            installed.is_some_and(|protocol| protocol.contains(layer))
+                && !self.spec.security_protocol().contains(layer)
+        };
+
+        let secure = self.spec.value(&["config", "secure"]);
+        let is_intended = secure.is_some_and(|value| *value == false || *value == "false");
+        if (is_removed("SSL") || is_removed("SASL")) && !is_intended {
+            return Err(
+                "the change disables TLS or SASL: set config.secure to false to go ahead"
+                    .to_owned(),
+            );
         }
         Ok(())
     }
@@ -563,8 +584,11 @@ impl Situation<'_> {
         Step::Done
     }
 
-    /// Unregisters each broker that this operator has emptied, and deletes its claim. Its pod must
-    /// be gone first, or the broker would register again.
+    /// Deletes the claim of each broker that this operator has emptied, and then unregisters the
+    /// broker. Its pod must be gone first, or the broker would register again.
+    ///
+    /// The claim of a broker that is not registered stays, because nothing shows that it is empty.
+    /// It may have the data of an earlier cluster, or have been restored from a snapshot.
     fn forget_removed_brokers(&self) -> Step {
         let Ok(brokers) = &self.observed.brokers else {
             return Step::Done;
@@ -588,9 +612,10 @@ impl Situation<'_> {
             } else if pod.is_some() {
                 return Step::Act(Action::ForceStop(id));
             } else if brokers.fenced.contains(&id) {
+                if claim.is_some_and(|claim| !claim.is_terminating) {
+                    return Step::Act(Action::DeleteClaim(id));
+                }
                 return Step::Act(Action::Unregister(id));
-            } else if claim.is_some_and(|claim| !claim.is_terminating) {
-                return Step::Act(Action::DeleteClaim(id));
             }
         }
         step

@@ -6,9 +6,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{
-    Node, NodeSelectorTerm, PersistentVolume, PersistentVolumeClaim, Pod,
-};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
@@ -22,8 +20,10 @@ use super::{brokers, claim_name, connect, pod_name, selector};
 use crate::context::{Context, Error};
 use crate::resource::is_owned_by;
 
-/// The labels by which a network volume is tied to a zone or a region, and not to one node.
-const ZONAL_SUFFIXES: [&str; 2] = ["zone", "region"];
+const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
+const NAME_FIELD: &str = "metadata.name";
+/// The annotation of a claim that names the node for which the scheduler requested its volume.
+const SELECTED_NODE_ANNOTATION: &str = "volume.kubernetes.io/selected-node";
 
 /// Reads everything that a decision needs.
 pub async fn observe(context: &Context, cluster: &Cluster) -> Result<Observed, Error> {
@@ -238,54 +238,43 @@ async fn is_lost(context: &Context, claim: &PersistentVolumeClaim) -> Result<boo
 
     let volumes = Api::<PersistentVolume>::all(context.client.clone());
     let volume = volumes.get_opt(volume_name).await?;
-    let affinity = volume.and_then(|volume| volume.spec?.node_affinity?.required);
-    let terms = affinity
-        .map(|affinity| affinity.node_selector_terms)
-        .unwrap_or_default();
+    let Some(query) = volume.and_then(|volume| local_node_query(&volume, claim)) else {
+        return Ok(false);
+    };
 
     let nodes = Api::<Node>::all(context.client.clone());
-    for term in &terms {
-        let Some(selector) = local_node_selector(term) else {
-            return Ok(false);
-        };
-        if nodes.list(&selector).await?.iter().any(is_node_ready) {
-            return Ok(false);
-        }
-    }
-    Ok(!terms.is_empty())
+    Ok(!nodes.list(&query).await?.iter().any(is_node_ready))
 }
 
-/// Returns the query for the nodes that have a local volume. Returns `None` for a network volume,
-/// which outlives all nodes of its zone, and for any term that is not understood.
-fn local_node_selector(term: &NodeSelectorTerm) -> Option<ListParams> {
-    let mut is_local = false;
-    let mut labels = Vec::new();
-    for requirement in term.match_expressions.iter().flatten() {
-        let key = &requirement.key;
-        let values = requirement
-            .values
-            .as_ref()
-            .filter(|_| requirement.operator == "In")?;
-        is_local |= !ZONAL_SUFFIXES.iter().any(|suffix| key.ends_with(suffix));
-        labels.push(format!("{key} in ({})", values.join(",")));
-    }
+/// Returns the query for the one node that a volume's affinity names. Returns `None` for any other
+/// volume, because a disk that is tied to a zone, a machine type or several hosts outlives them.
+///
+/// Drivers of local volumes, such as TopoLVM, put the node's name under a label of their own. Such a
+/// label counts only if its value is the node that the scheduler selected for the claim.
+fn local_node_query(
+    volume: &PersistentVolume,
+    claim: &PersistentVolumeClaim,
+) -> Option<ListParams> {
+    let affinity = volume.spec.as_ref()?.node_affinity.as_ref()?;
+    // Terms are alternatives, and all requirements of a term must hold.
+    let [term] = affinity.required.as_ref()?.node_selector_terms.as_slice() else {
+        return None;
+    };
+    let selected_node = claim.annotations().get(SELECTED_NODE_ANNOTATION);
 
-    // The only field that a term can have is the node's name, with one value.
-    let mut fields = Vec::new();
-    for requirement in term.match_fields.iter().flatten() {
-        let values = requirement
-            .values
-            .as_ref()
-            .filter(|_| requirement.operator == "In")?;
-        is_local = true;
-        fields.push(format!("{}={}", requirement.key, values.first()?));
+    let requirements = term.match_fields.iter().chain(&term.match_expressions);
+    for requirement in requirements.flatten() {
+        let ("In", Some([value])) = (&*requirement.operator, requirement.values.as_deref()) else {
+            continue;
+        };
+        if requirement.key == NAME_FIELD || selected_node == Some(value) {
+            return Some(ListParams::default().fields(&format!("{NAME_FIELD}={value}")));
+        }
+        if requirement.key == HOSTNAME_LABEL {
+            return Some(ListParams::default().labels(&format!("{HOSTNAME_LABEL}={value}")));
+        }
     }
-
-    is_local.then(|| {
-        ListParams::default()
-            .labels(&labels.join(","))
-            .fields(&fields.join(","))
-    })
+    None
 }
 
 fn is_node_ready(node: &Node) -> bool {
@@ -299,32 +288,64 @@ fn is_node_ready(node: &Node) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
+    /// Returns the selector for the node of a volume whose claim was provisioned for `node-1`.
+    fn node_of(terms: &Value) -> Option<String> {
+        let volume = json!({"spec": {"nodeAffinity": {"required": {"nodeSelectorTerms": terms}}}});
+        let claim = json!({"metadata": {"annotations": {SELECTED_NODE_ANNOTATION: "node-1"}}});
+        let query = local_node_query(
+            &serde_json::from_value(volume).expect("a volume"),
+            &serde_json::from_value(claim).expect("a claim"),
+        )?;
+        query.label_selector.or(query.field_selector)
+    }
+
+    fn is_in(key: &str, values: &[&str]) -> Value {
+        json!({"key": key, "operator": "In", "values": values})
+    }
+
     #[test]
-    fn only_volumes_that_are_tied_to_a_node_are_local() {
-        let requirement =
-            |key, operator| json!({"key": key, "operator": operator, "values": ["a"]});
-        let zone = requirement("topology.ebs.csi.aws.com/zone", "In");
-        let host = requirement("kubernetes.io/hostname", "In");
-        for (term, is_local) in [
-            (json!({"matchExpressions": [host]}), true),
-            (json!({"matchExpressions": [zone, host]}), true),
+    fn volume_that_names_a_node_is_local() {
+        let zone = is_in("topology.kubernetes.io/zone", &["a"]);
+        for (term, selector) in [
             (
-                json!({"matchFields": [requirement("metadata.name", "In")]}),
-                true,
+                json!({"matchExpressions": [zone, is_in(HOSTNAME_LABEL, &["host"])]}),
+                "kubernetes.io/hostname=host",
             ),
-            (json!({"matchExpressions": [zone]}), false),
             (
-                json!({"matchExpressions": [requirement("kubernetes.io/hostname", "NotIn")]}),
-                false,
+                json!({"matchFields": [is_in(NAME_FIELD, &["node-2"])]}),
+                "metadata.name=node-2",
             ),
-            (json!({}), false),
+            (
+                json!({"matchExpressions": [is_in("topology.topolvm.io/node", &["node-1"])]}),
+                "metadata.name=node-1",
+            ),
         ] {
-            let parsed = serde_json::from_value(term.clone()).expect("a term");
-            assert_eq!(local_node_selector(&parsed).is_some(), is_local, "{term}");
+            assert_eq!(node_of(&json!([term])).as_deref(), Some(selector));
+        }
+    }
+
+    #[test]
+    fn any_other_volume_is_not_local() {
+        let zone = is_in("topology.gke.io/zone", &["europe-west1-b"]);
+        let disk_type = is_in("disk-type.gke.io/hyperdisk-balanced", &["true"]);
+        let excluded = json!({"key": HOSTNAME_LABEL, "operator": "NotIn", "values": ["node-1"]});
+        let on_host = |name| json!({"matchExpressions": [is_in(HOSTNAME_LABEL, &[name])]});
+        for terms in [
+            json!([{"matchExpressions": [zone]}]),
+            json!([{"matchExpressions": [zone, disk_type]}]),
+            json!([{"matchExpressions": [is_in("kubernetes.io/os", &["linux"])]}]),
+            json!([{"matchExpressions": [is_in("csi.example/node", &["true"])]}]),
+            json!([{"matchExpressions": [is_in(HOSTNAME_LABEL, &["node-1", "node-2"])]}]),
+            json!([on_host("node-1"), on_host("node-2")]),
+            json!([{"matchExpressions": [excluded]}]),
+            json!([{}]),
+            json!([]),
+        ] {
+            assert_eq!(node_of(&terms), None, "{terms}");
         }
     }
 

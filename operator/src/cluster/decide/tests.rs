@@ -431,6 +431,21 @@ fn pods_that_a_bad_spec_has_broken_get_the_corrected_one() {
 }
 
 #[test]
+fn protection_is_removed_only_on_request() {
+    for installed in ["SASL_PLAINTEXT", "SSL tls.secretName=tls"] {
+        let mut world = World::healthy(3);
+        world.set().connection_settings = installed.into();
+        world.spec.allow_downtime = true;
+        world.objects_differ = true;
+        assert!(world.step().contains("set config.secure to false"));
+
+        let config = json!({"secure": false});
+        world.spec.values.insert("config".into(), config);
+        assert!(world.step().starts_with("update"));
+    }
+}
+
+#[test]
 fn another_connection_settings_restarts_all_brokers_with_consent() {
     let mut world = World::healthy(3);
     world.spec.tls.secret_name = "tls".into();
@@ -523,8 +538,13 @@ fn brokers_are_emptied_before_their_pods_go() {
                 world.set().replicas = 3;
                 world.pod(3).is_overdue = true;
             }),
-            ("unregister broker 3", World::scale_down),
-            ("delete the empty volume of broker 3", |world| {
+            ("delete the empty volume of broker 3", World::scale_down),
+            ("unregister broker 3", |world| {
+                world.scale_down();
+                world.claim(3).is_terminating = true;
+            }),
+            // The volume of a broker that this cluster does not know may have other data.
+            ("done", |world| {
                 world.scale_down();
                 world.brokers().fenced.clear();
             }),
