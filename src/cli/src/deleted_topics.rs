@@ -12,7 +12,8 @@ use anyhow::{bail, ensure};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use clap::Args;
 use serde_json::json;
-use tailwater_client::{DeletedTopicListing, block_on};
+use tailwater_client::{ConfigResource, DeletedTopicListing, block_on};
+use tailwater_metadata::config::PROTECTION_CONFIG;
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{Usage, counted, notice};
@@ -108,6 +109,20 @@ fn restorable_row(topic: &DeletedTopicListing) -> Row {
     ]
 }
 
+/// Warns if the broker will reject the deletion of `topic` or of its records. A user who may not
+/// describe the topic's configuration gets no warning.
+pub(crate) fn warn_if_protected(client: &mut BlockingClient, topic: &str) {
+    let resource = ConfigResource::Topic(topic.to_owned());
+    let configs = block_on(client.resource_configs(&resource)).unwrap_or_default();
+    let entry = configs.get(PROTECTION_CONFIG);
+    if entry.and_then(|entry| entry.value.as_deref()) == Some("true") {
+        notice!(
+            "warning: topic {topic} is protected; to delete its records, first run `tailwater \
+             topics alter {topic} -c {PROTECTION_CONFIG}=false`"
+        );
+    }
+}
+
 impl Delete {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         let mut ids = BTreeMap::new();
@@ -147,6 +162,9 @@ impl Delete {
                     "to spare a topic that is created again meanwhile, also add {}",
                     Vec::from_iter(flags).join(" ")
                 );
+            }
+            for name in &self.topics {
+                warn_if_protected(&mut client, name);
             }
             return Ok(());
         }

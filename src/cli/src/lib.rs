@@ -486,8 +486,10 @@ fn error_code_hint(error: &Error) -> Option<&'static str> {
 
 /// Returns a hint for a rejected configuration. These errors differ only in Kafka's message.
 fn config_hint(message: &str) -> Option<&'static str> {
+    const RETENTION_HINT: &str = "set log.retention.ms instead, which can change at runtime";
+
     // Each entry is a fragment of Kafka's message and the hint for that message.
-    const HINTS: [(&str, &str); 7] = [
+    const HINTS: [(&str, &str); 9] = [
         (
             "Not a number of type",
             "give a plain number in the key's unit, such as retention.ms=86400000 for one day",
@@ -497,6 +499,8 @@ fn config_hint(message: &str) -> Option<&'static str> {
             "list the keys with `tailwater configs describe --all --topic TOPIC`, for any existing \
              topic",
         ),
+        ("log.retention.hours", RETENTION_HINT),
+        ("log.retention.minutes", RETENTION_HINT),
         (
             "Cannot update these configs dynamically",
             "a topic's key needs --topic, as in `tailwater configs set KEY=VALUE --topic TOPIC`; a \

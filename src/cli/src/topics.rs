@@ -21,7 +21,7 @@ use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{Usage, counted, notice};
 
-use crate::deleted_topics::{Delete, ListDeleted, Purge};
+use crate::deleted_topics::{Delete, ListDeleted, Purge, warn_if_protected};
 use crate::dry_run::{Execute, report_change};
 use crate::offset_range::{RangeReader, ResolvedOffset};
 use crate::offsets::{OffsetSpec, Range};
@@ -495,7 +495,11 @@ impl Trim {
         };
         if changes.is_empty() {
             notice!("no records are before that position, nothing was changed");
-        } else if self.execute.is_confirmed() {
+            return Ok(());
+        }
+
+        warn_if_protected(&mut client, &self.topic);
+        if self.execute.is_confirmed() {
             for ResolvedOffset {
                 partition, offset, ..
             } in changes

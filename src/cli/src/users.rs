@@ -82,6 +82,16 @@ impl Users {
             }),
             Users::Usage(usage) => usage.run(),
             Users::Add(add) => add.cluster_args.change(&add.name, |target| {
+                if let Some((kind, name)) = add.name.split_once(':')
+                    && kind.eq_ignore_ascii_case("User")
+                {
+                    let message = format!(
+                        "`{}` is a principal, as in an ACL: give only the user's name, `{name}`",
+                        add.name
+                    );
+                    return Err(Usage(message).into());
+                }
+
                 let password = match &add.password {
                     Some(source) => {
                         if !credentials::is_reference(source) {
@@ -124,7 +134,10 @@ impl Users {
                 if is_confirmed {
                     block_on(client.delete_credentials(name, &existing))?;
                     notice!("removed user {name}");
+                } else {
+                    notice!("would remove user {name}");
                 }
+                notice!("the user's ACLs stay until you run `tailwater acls remove {name}`");
                 Ok(is_confirmed)
             }),
         }

@@ -8,6 +8,8 @@
 
 mod kafka_flags;
 
+use std::collections::BTreeSet;
+
 use clap::{Args, Subcommand};
 use serde_json::json;
 use tailwater_client::block_on;
@@ -274,12 +276,37 @@ fn add(
     }
 
     cluster_args.change(name, |target| {
-        block_on(target.connect()?.add_acls(acls))?;
+        let mut client = target.connect()?;
+        block_on(client.add_acls(acls))?;
         for acl in acls {
             notice!("added ACL: {}", format_acl(acl));
         }
+        warn_of_unknown_denied_users(&mut client, acls);
         Ok(true)
     })
+}
+
+/// Warns of deny ACLs for users without a password, in a cluster that has passwords. A misspelled
+/// name would otherwise go unnoticed, because no request fails.
+fn warn_of_unknown_denied_users(client: &mut BlockingClient, acls: &[Acl]) {
+    let denials = acls.iter().filter(|acl| acl.permission == Permission::Deny);
+    let mut names =
+        BTreeSet::from_iter(denials.filter_map(|acl| acl.principal.strip_prefix("User:")));
+    names.retain(|name| !matches!(*name, "*" | "ANONYMOUS"));
+    if names.is_empty() {
+        return;
+    }
+
+    let credentials = block_on(client.credentials()).unwrap_or_default();
+    for name in names {
+        let is_known = credentials.iter().any(|credential| credential.user == name);
+        if !credentials.is_empty() && !is_known {
+            notice!(
+                "warning: `tailwater users list` has no user {name}; check the name, unless the \
+                 user signs in with a certificate or OAuth"
+            );
+        }
+    }
 }
 
 impl Entry {
