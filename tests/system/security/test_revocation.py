@@ -12,7 +12,9 @@ from system.harness.node import APIS, AuthenticationFailed, Login
 
 FETCH, METADATA, SASL_HANDSHAKE, SASL_AUTHENTICATE = 1, 3, 17, 36
 CREATE_TOKEN, EXPIRE_TOKEN, ALTER_CREDENTIALS = 38, 40, 51
+TOKEN_AUTHORIZATION_FAILED = 65
 TOPIC = "quiet"
+SERVICES = Login("services", "the password of the services")
 
 
 @pytest.fixture(scope="module", params=[Standalone, StableCluster], ids=["one node", "three nodes"])
@@ -20,7 +22,11 @@ def brokers(request, deploy):
     with deploy("revocation", request.param) as brokers:
         for node in brokers.nodes.values():
             node.shards = 2
-        brokers.enable_acls().configure({"sasl.enabled.mechanisms": "SCRAM-SHA-512,PLAIN"}).start()
+        password = brokers.work / "services.password"
+        password.write_text(SERVICES.password)
+        password.chmod(0o600)
+        settings = {"sasl.enabled.mechanisms": "SCRAM-SHA-512,PLAIN", "services-user": f"{SERVICES.name}={password}"}
+        brokers.enable_acls().configure(settings).start()
         brokers.create_topic(TOPIC, 1)
         brokers.cli.run("acls", "allow", "*", "read", f"topic:{TOPIC}")
         yield brokers
@@ -154,3 +160,20 @@ def test_tokens_end_with_their_expiry_their_owner_and_their_requester(sessions):
     assert_open(kept)
     with pytest.raises(AuthenticationFailed):
         own.authenticate(sessions.connect(sessions.brokers.nodes[1]))
+
+
+def test_services_get_no_token_for_the_jobs_of_a_removed_user(brokers, sessions):
+    brokers.cli.run("acls", "allow", SERVICES.name, "create-tokens", "user:*")
+    owner, proxy = sessions.user(), sessions.user("user:*=create-tokens")
+    job = sessions.open(sessions.token(SERVICES, owner=owner))
+    sessions.remove(owner)
+    assert_closed(job)
+
+    request = {
+        "renewers": [],
+        "max_lifetime_ms": -1,
+        "owner_principal_type": "User",
+        "owner_principal_name": owner.name,
+    }
+    assert sessions.open(SERVICES).call(CREATE_TOKEN, 3, request)["error_code"] == TOKEN_AUTHORIZATION_FAILED
+    assert_open(sessions.open(sessions.token(proxy, owner=owner)))

@@ -70,6 +70,25 @@ fn has_role_by_group(shard: &Shard, context: &RequestContext) -> bool {
     })
 }
 
+/// Returns whether the services ask for a token of a user that has been removed, as they do to keep
+/// that user's jobs running.
+///
+/// Other requesters may impersonate a user without credentials (KIP-373). So may the services if
+/// users also authenticate with OAuth or certificates, because the broker has no list of those.
+fn is_for_job_of_removed_user(shard: &Shard, context: &RequestContext, owner: &Principal) -> bool {
+    let requester = context.session.access.principal();
+    let is_services_user = shard.security.services_user.as_deref() == Some(requester.name());
+
+    let mut listeners = shard.security.listener_securities.iter();
+    let has_external_users = listeners.any(|listener| {
+        listener.tokens.is_some() || (listener.protocol.uses_tls && !listener.protocol.uses_sasl)
+    });
+
+    let image = shard.broker.image();
+    let mut mechanisms = image.security().mechanisms_of(owner.name());
+    is_services_user && !has_external_users && !owner.is_anonymous() && mechanisms.next().is_none()
+}
+
 /// A principal as responses carry it.
 #[derive(Default)]
 struct PrincipalFields {
@@ -129,8 +148,11 @@ pub(crate) async fn create(
     if !is_own && !authorizer.authorize(Operation::CreateTokens, ResourceType::User, &owner) {
         return rejected(DELEGATION_TOKEN_AUTHORIZATION_FAILED);
     }
-    if Principal::parse(&owner).is_none() {
+    let Some(principal) = Principal::parse(&owner) else {
         return rejected(INVALID_PRINCIPAL_TYPE);
+    };
+    if is_for_job_of_removed_user(shard, context, &principal) {
+        return rejected(DELEGATION_TOKEN_AUTHORIZATION_FAILED);
     }
     if request
         .renewers

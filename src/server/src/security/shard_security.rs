@@ -24,6 +24,8 @@ use crate::net::tls::TlsShared;
 pub(crate) struct ShardSecurity {
     /// `delegation.token.secret.key`.
     pub(crate) token_secret: Option<Secret>,
+    /// The name of the user of the built-in services.
+    pub(crate) services_user: Option<String>,
     /// The token buckets of client quotas, shared by all shards.
     pub(crate) buckets: Arc<Buckets>,
     /// This shard's part of the audit log, if there is one.
@@ -48,9 +50,11 @@ impl ShardSecurity {
         audit: Option<Arc<AuditSink>>,
     ) -> Self {
         let token_secret = config.token_secret.clone();
+        let services_user = config.services_user.as_ref();
         Self {
             // As in Kafka, an empty secret disables tokens: anyone could compute their HMACs.
             token_secret: token_secret.filter(|secret| !secret.0.is_empty()),
+            services_user: services_user.map(|(user, _)| user.name.clone()),
             buckets,
             audit: audit.map(|sink| Rc::new(Audit::new(sink))),
             listener_securities,
