@@ -96,7 +96,7 @@ pub fn start(pairs: &[(String, String)]) -> Result<EmbeddedServer, EmbeddedError
 
     let check_inputs = doctor::CheckInputs::of(&config, &settings);
     let running = Server::start_embedded(config)?;
-    protection.store();
+    protection.store(&running);
     doctor::warn_at_startup(&check_inputs, &cpu_claims);
 
     // Log the skipped engines, because an embedded broker prints no banner that would list them.

@@ -204,7 +204,7 @@ impl Node {
         let dirs_in_memory = dirs_in_memory(&self.config);
         let check_inputs = doctor::CheckInputs::of(&self.config, &self.settings);
         let server = Server::start(self.config)?;
-        self.protection.store();
+        self.protection.store(&server);
         doctor::warn_at_startup(&check_inputs, &self.cpu_claims);
         for dir in dirs_in_memory {
             tracing::warn!(

@@ -6,6 +6,7 @@ import pytest
 
 from system.harness.cluster import AUTHORIZER, StableCluster, Standalone
 from system.harness.deployment import AUTHORIZER_CLASS
+from system.harness.waiting import wait_until
 
 
 @pytest.fixture
@@ -120,4 +121,30 @@ def test_new_node_without_an_authorizer_serves_no_clients(deploy):
             node.start()
             node.expect_error("has ACLs, but this broker has no authorizer")
         node.start("--set", f"authorizer.class.name={AUTHORIZER_CLASS}")
+        cluster.wait_until_replicated()
+
+
+def test_cluster_without_a_record_is_protected_by_its_users(deploy):
+    with deploy("cluster", StableCluster) as cluster:
+        cluster.start()
+        node = cluster.nodes[3]
+        record = node.data / "protection"
+
+        # A node that has found no users writes its record, so later users do not stop it.
+        node.stop()
+        record.unlink()
+        node.start()
+        wait_until("the record", record.exists)
+        cluster.wait_until_replicated()
+        cluster.user("alice")
+        node.stop()
+        node.start()
+        cluster.wait_until_replicated()
+
+        node.stop()
+        record.unlink()
+        for _ in range(2):
+            node.start()
+            node.expect_error("has users, but no listener")
+        node.start("--secure=false")
         cluster.wait_until_replicated()

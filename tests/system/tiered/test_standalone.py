@@ -210,6 +210,9 @@ def test_read_only(deployment):
     table.write(20)
     deployment.wait_until_offloaded("events")
     reader = deployment.add(2, "--read-only", deployment.url, "--remote-task-interval=200ms")
+    for _ in range(2):
+        reader.start()
+        reader.expect_error("has users, but no listener")
     sasl_address = f"127.0.0.1:{free_port()}"
     reader.listeners = f"PLAINTEXT://{reader.address},SASL_PLAINTEXT://{sasl_address}"
     reader.start_and_wait()

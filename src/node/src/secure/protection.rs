@@ -11,9 +11,12 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
 
 use tailwater_security::tls::ClientAuth;
-use tailwater_server::{ListenerConfig, ServerConfig};
+use tailwater_server::{ListenerConfig, RunningServer, ServerConfig};
 use tailwater_settings::{Settings, SettingsError, Source};
 use tailwater_storage::SECURE_DIR_NAME;
 
@@ -40,6 +43,9 @@ const OPTIONAL_KEYS: [&str; 4] = [
     "admin-authenticate-loopback",
 ];
 
+/// The interval at which a pending record checks whether the node is ready.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// The protection of a data directory at its previous startup, and at this one.
 pub(crate) struct Protection {
     path: PathBuf,
@@ -47,6 +53,8 @@ pub(crate) struct Protection {
     previous: Option<BTreeSet<String>>,
     /// The lines for this startup, which are complete after [`Self::check`].
     current: BTreeSet<String>,
+    /// Whether the record must wait until the server has found no users in the metadata.
+    awaits_users: bool,
 }
 
 impl Protection {
@@ -88,6 +96,7 @@ impl Protection {
             path,
             previous,
             current: BTreeSet::new(),
+            awaits_users: false,
         };
         if was_secure && !settings.is_set(SECURE) {
             if conflict(settings).is_none() && !settings.is_embedded {
@@ -169,16 +178,38 @@ impl Protection {
         }
 
         // Users are often created before authentication is turned on, so they are a sign of a
-        // forgotten flag only where there is no record. A cluster node learns of them only after
-        // it has written its record.
-        let is_unknown = self.previous.is_none() && config.cluster.is_none();
+        // forgotten flag only where there is no record. An empty node may join a cluster that has
+        // such users.
+        let is_joining = config.cluster.is_some() && !self.path.with_file_name("root").exists();
+        let is_unknown = self.previous.is_none() && !is_joining;
+        self.awaits_users = !stays_off && is_unknown && !authenticates && !authorizes;
         config.security.acls_need_authorizer = !stays_off;
-        config.security.users_need_authentication = !stays_off && is_unknown && !authenticates;
+        config.security.users_need_authentication = self.awaits_users;
         Ok(())
     }
 
-    /// Records this startup's protection. Call this once the server holds the directory's lock.
-    pub(crate) fn store(&self) {
+    /// Records this startup's protection, once `server` has accepted it. A cluster node learns of
+    /// the users only when it joins, and an earlier record would let a second attempt pass.
+    pub(crate) fn store(self, server: &RunningServer) {
+        let Some(status) = server.node_status().filter(|_| self.awaits_users) else {
+            return self.write();
+        };
+        let status = Arc::downgrade(&status);
+        let write_when_ready = move || {
+            while let Some(is_ready) = status.upgrade().map(|status| status.is_ready()) {
+                if is_ready {
+                    return self.write();
+                }
+                thread::sleep(READY_POLL_INTERVAL);
+            }
+        };
+        let thread = thread::Builder::new().name("protection".to_owned());
+        if let Err(error) = thread.spawn(write_when_ready) {
+            tracing::error!(%error, "cannot record the protection of the data directory");
+        }
+    }
+
+    fn write(&self) {
         if self.previous.as_ref() == Some(&self.current) {
             return;
         }

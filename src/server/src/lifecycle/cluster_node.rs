@@ -345,7 +345,7 @@ impl ShardMain {
     ///
     /// # Errors
     /// The controller rejects the first user, a topic is tiered and this node has no bucket, or the
-    /// cluster has ACLs and this node has no authorizer.
+    /// cluster has ACLs or users that this node would not enforce.
     async fn serve_clients(
         self: &Rc<Self>,
         node: &Node,

@@ -406,6 +406,8 @@ impl ShardMain {
             startup::load_read_only_bucket(&broker)
                 .boxed_local()
                 .await?;
+            refresh::check_users_are_enforced(&broker, &self.context.config)
+                .map_err(StartError::config)?;
         } else {
             refresh::check_access_is_enforced(&broker, &self.context.config)
                 .map_err(StartError::config)?;

@@ -68,8 +68,17 @@ pub(crate) fn check_access_is_enforced(
     if config.security.acls_need_authorizer && image.security().acls.iter().any(is_operators) {
         return Err(UnenforcedAccess("ACLs, but this broker has no authorizer"));
     }
+    check_users_are_enforced(broker, config)
+}
 
-    if config.security.users_need_authentication && !image.security().credentials.is_empty() {
+/// Checks only the stored users. That suffices for a read-only broker, which serves nothing while
+/// it has ACLs and no authorizer.
+pub(crate) fn check_users_are_enforced(
+    broker: &Broker,
+    config: &ServerConfig,
+) -> Result<(), UnenforcedAccess> {
+    let has_users = !broker.image().security().credentials.is_empty();
+    if config.security.users_need_authentication && has_users {
         return Err(UnenforcedAccess(
             "users, but no listener of this broker authenticates clients",
         ));
