@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use kube::{Api, ResourceExt as _};
 use serde_json::json;
-use tailwater_cli::{advance_moves, set_cordoned};
+use tailwater_cli::{advance_moves, raise_feature_level, set_cordoned};
 use tailwater_client::block_on;
 use tailwater_metadata::planner::Goal;
 
@@ -180,7 +180,7 @@ impl Action {
                     block_on(client.remove_voter(&member))?;
                 }
                 Self::Unregister(id) => block_on(client.unregister_broker(id))?,
-                Self::RaiseFeatureLevel(level) => brokers::raise_feature_level(client, level)?,
+                Self::RaiseFeatureLevel(level) => raise_feature_level(client, level)?,
                 other => unreachable!("`{other}` changes Kubernetes objects"),
             }
             Ok(0)

@@ -3,15 +3,10 @@
 use std::collections::BTreeSet;
 
 use anyhow::Context as _;
-use tailwater_cli::{Snapshot, is_cordoned};
-use tailwater_client::kafka_protocol::messages::update_features_request::FeatureUpdateKey;
-use tailwater_client::kafka_protocol::messages::{ApiVersionsRequest, UpdateFeaturesRequest};
-use tailwater_client::kafka_protocol::protocol::StrBytes;
-use tailwater_client::{Client, Error, QuorumMember, Thread, block_on};
-use tailwater_metadata::METADATA_FORMAT_FEATURE;
+use tailwater_cli::{FeatureLevels, Snapshot, is_cordoned};
+use tailwater_client::{Client, QuorumMember, Thread, block_on};
 
 use super::observed::{Brokers, PartitionState};
-use crate::context::OPERATOR_NAME;
 
 /// The most entries of the metadata log that a voter may lack and count as caught up. Under a
 /// steady flow of changes, a healthy voter always lacks a few.
@@ -51,7 +46,9 @@ pub fn observe(
         }
     }
 
-    read_feature_levels(client, &mut brokers)?;
+    let levels = FeatureLevels::read(client)?;
+    brokers.feature_level = levels.current;
+    brokers.feature_level_max = levels.highest;
     Ok(brokers)
 }
 
@@ -77,41 +74,6 @@ fn partitions(snapshot: &Snapshot) -> Vec<PartitionState> {
         all.push(state);
     }
     all
-}
-
-/// Reads the current and the highest level of the metadata format (KIP-584).
-fn read_feature_levels(client: &mut Client<Thread>, brokers: &mut Brokers) -> Result<(), Error> {
-    let request = ApiVersionsRequest::default()
-        .with_client_software_name(StrBytes::from_static_str(OPERATOR_NAME))
-        .with_client_software_version(StrBytes::from_static_str(env!("CARGO_PKG_VERSION")));
-    let response = block_on(client.custom_request(None, 4, &request))?;
-
-    let mut finalized = response.finalized_features.iter();
-    let mut supported = response.supported_features.iter();
-    if let Some(current) = finalized.find(|feature| *feature.name == *METADATA_FORMAT_FEATURE)
-        && let Some(range) = supported.find(|feature| *feature.name == *METADATA_FORMAT_FEATURE)
-    {
-        brokers.feature_level = current.max_version_level;
-        brokers.feature_level_max = range.max_version;
-    }
-    Ok(())
-}
-
-/// Raises the level of the metadata format. The controller rejects that if a broker lacks support.
-pub fn raise_feature_level(client: &mut Client<Thread>, level: i16) -> anyhow::Result<()> {
-    let update = FeatureUpdateKey::default()
-        .with_feature(StrBytes::from_static_str(METADATA_FORMAT_FEATURE))
-        .with_max_version_level(level);
-    let request = UpdateFeaturesRequest::default().with_feature_updates(vec![update]);
-    let response = block_on(client.custom_request(None, 2, &request))?;
-
-    let message = response.error_message.as_deref().unwrap_or_default();
-    anyhow::ensure!(
-        response.error_code == 0,
-        "error {}: {message}",
-        response.error_code
-    );
-    Ok(())
 }
 
 pub fn quorum_member(client: &mut Client<Thread>, id: i32) -> anyhow::Result<QuorumMember> {

@@ -92,7 +92,10 @@ pub use crate::analytics::TransformLoader;
 pub use apply::{ApplyScope, apply_remote_file, apply_within};
 pub use bench::producer_connections;
 pub use check::UNKNOWN;
-pub use cluster::{Confirmation, Snapshot, advance_moves, is_cordoned, set_cordoned};
+pub use cluster::{
+    Confirmation, FeatureLevels, Snapshot, advance_moves, is_cordoned, raise_feature_level,
+    set_cordoned,
+};
 pub use completions::complete;
 pub use demo_data::{create_demo_jobs, produce_demo_orders};
 pub use spellings::{canonical_arguments, with_advice};

@@ -60,6 +60,7 @@ def test_single_broker(cli):
     )
     assert cli.text("cluster", "rebalance", "-y", says="nothing to do") == "" and cli.rows("cluster", "rebalance") == []
     cli.run("cluster", "rebalance", "--replication-factor", 2, status=1 if found["partitions"] else 0)
+    cli.run("cluster", "finish-upgrade", "-y", says="nothing to do")
     cli.run("cluster", "decommission", 1, "-y", status=1, says="too few brokers")
     cli.run("cluster", "maintenance", 1, "-y", status=1, says="cluster")
     for words in (["add-voter", 1], ["add-voter", 2], ["remove-voter", 1]):
@@ -182,6 +183,27 @@ def grow_and_shrink(cli, cluster):
     cluster.nodes[1].wait_for_exit()
     assert list(wait_until_healthy(cli, 3)["brokers"]) == [2, 3, 4]
     assert len(cli.text("consume", "orders").split()) == 200
+
+
+def test_finish_upgrade_raises_the_feature_level(cluster):
+    cluster.shapes = ((None, 1),)
+    cli = cluster.start().cli
+    feature = "tailwater.metadata.version"
+    highest = cluster.nodes[1].features()[1][feature]
+
+    def wait_for_level(level):
+        cluster.wait(f"level {level}", lambda: all(node.features()[1][feature] == level for node in cluster.running()))
+
+    downgrade = {"feature": feature, "max_version_level": 1, "upgrade_type": 2}
+    assert cluster.nodes[1].call(57, 2, {"timeout_ms": 60_000, "feature_updates": [downgrade]})["error_code"] == 0
+    wait_for_level(1)
+    cli.run("cluster", "status", says="finish-upgrade")
+    cli.run("cluster", "finish-upgrade", "--dry-run", says=f"from 1 to {highest}")
+    wait_for_level(1)
+
+    cli.run("cluster", "finish-upgrade", "-y")
+    wait_for_level(highest)
+    cli.run("cluster", "finish-upgrade", "-y", says="nothing to do")
 
 
 def test_three_nodes(cluster):

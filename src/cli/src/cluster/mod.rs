@@ -15,6 +15,7 @@ mod planner_input;
 mod snapshot;
 mod status;
 mod throttle;
+mod upgrade;
 
 use std::io::{IsTerminal as _, Write as _};
 
@@ -30,6 +31,7 @@ pub(crate) use self::health::check_health;
 pub use self::mover::advance_moves;
 use self::mover::{MoveOptions, Moves};
 pub use self::snapshot::Snapshot;
+pub use self::upgrade::{FeatureLevels, raise_feature_level};
 use super::output::ClusterArgs;
 
 /// The `cluster` subcommands.
@@ -50,6 +52,8 @@ pub(crate) enum Cluster {
     AddVoter(brokers::VoterChange),
     /// Remove a node from the voters; it remains a broker
     RemoveVoter(brokers::VoterChange),
+    /// Turn on the features of a new release, once all nodes run it
+    FinishUpgrade(upgrade::FinishUpgrade),
     /// Resolve a conflict with another copy of the cluster that has written to the bucket
     Bucket(bucket::ResolveConflict),
 }
@@ -64,6 +68,7 @@ impl Cluster {
             Cluster::Maintenance(maintenance) => maintenance.run(),
             Cluster::AddVoter(change) => change.run(brokers::VoterAction::Add),
             Cluster::RemoveVoter(change) => change.run(brokers::VoterAction::Remove),
+            Cluster::FinishUpgrade(finish) => finish.run(),
             Cluster::Bucket(resolve) => resolve.run(),
         }
     }

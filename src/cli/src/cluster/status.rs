@@ -426,6 +426,9 @@ impl Report {
             discount_unreachable(&mut snapshot, &probes);
         }
         let min_isr = read_min_isr(&mut client, &snapshot);
+        if !lacks_controller {
+            super::upgrade::warn_of_unfinished_upgrade(&mut client);
+        }
 
         let quorum = if lacks_controller {
             notice!(
