@@ -243,8 +243,9 @@ while time.time() < deadline:
         break
 print(json.dumps({"sent": sent, "failed": len(failed), "errors": [str(e) for e in errors], "is_new": serial() != before}))
 """
+# Without a DNS name, Java would check the common name against the CA's constraints.
 RENEW = """openssl ecparam -name prime256v1 -genkey -noout -out fresh-key.pem
-printf 'subjectAltName=IP:127.0.0.1\n' >fresh.ext
+printf 'subjectAltName=IP:127.0.0.1,DNS:localhost\n' >fresh.ext
 openssl req -new -key fresh-key.pem -subj /CN=renewed -out fresh.csr
 openssl x509 -req -in fresh.csr -CA ca-key.pem -CAkey ca-key.pem -set_serial 77 -days 2 -extfile fresh.ext -out fresh.pem 2>/dev/null
 openssl x509 -in ca-key.pem >>fresh.pem
